@@ -5,7 +5,7 @@ import (
 
 	"countersign.io/countersign/server/calls/skipmembers"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/refused"
+	"countersign.io/countersign/server/checks/failures"
 	"countersign.io/countersign/server/kube/kubedrift"
 )
 
@@ -45,23 +45,23 @@ func (s *Server) declaredChecks() checks.List {
 			s.losses.Examine(x)
 			s.census.ExamineAgents(ctx, x)
 		})),
-		checks.New("attestation", member(s.refused.Examine), member(s.nodeCerts.Examine)),
-		checks.New("refused-agents", member(s.refused.ExamineAgents)),
-		checks.New("refused-workloads", checks.OfMembersRecords(s.refused.ExamineWorkloads)),
+		checks.New("attestation", member(s.refusals.Examine), member(s.nodeCerts.Examine)),
+		checks.New("refused-agents", member(s.refusals.ExamineAgents)),
+		checks.New("refused-workloads", checks.OfMembersRecords(s.refusals.ExamineWorkloads)),
 		checks.New("failing-workloads", records(s.failing.Examine)),
 		checks.New("nodes", member(func(_ context.Context, x *checks.Report) { s.push.ExamineNodes(x) })),
 		checks.New("sds", member(s.push.ExamineSDS)),
 		checks.New("name-constraint", cluster(s.authority.ExamineConstraint)),
 		// Only an admin without a scope can grant privileges, and the advice may name agents.
 		checks.New("powers", cluster(s.access.ExaminePowers), cluster(s.scopes.ExamineRoles)),
-		checks.New("entries", records(s.planner.ExamineEntries), records(s.insight.ExamineSurplus)),
+		checks.New("entries", records(s.planner.ExamineEntries), records(s.search.ExamineSurplus)),
 		checks.New("agent-labels",
-			records(refused.Labels{Entries: s.cfg.State.AllEntries, Agents: s.access.ActiveAgents}.Examine)),
+			records(failures.Labels{Entries: s.cfg.State.AllEntries, Agents: s.access.ActiveAgents}.Examine)),
 		checks.New("scopes", records(s.scopes.ExamineStranded)),
 		checks.New("intentions", records(s.rules.Examine)),
 		checks.New("secrets", records(s.secrets.Examine)),
 		checks.New("databases", records(s.databases.Examine), member(s.examineRenewals)),
-		checks.New("kube-clusters", cluster(s.operator.ExamineKubeClusters), member(s.rereadPins)),
+		checks.New("kube-clusters", cluster(s.adminAPI.ExamineKubeClusters), member(s.rereadPins)),
 		checks.New("providers", member(s.providers.Examine)),
 		checks.New("acme", records(s.accounts.Examine)),
 		checks.New("kube-home", cluster(s.home.Examine)),
@@ -94,6 +94,6 @@ func (s *Server) examineRenewals(ctx context.Context, x *checks.Report) {
 // rereadPins brings the other members' metrics up to date. The member that was asked has just read the pins.
 func (s *Server) rereadPins(ctx context.Context, _ *checks.Report) {
 	if skipmembers.IsAlone(ctx) {
-		s.joined.RereadPins()
+		s.kubeJoin.RereadPins()
 	}
 }

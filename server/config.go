@@ -20,19 +20,19 @@ import (
 	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/admin/adminapi"
 	"countersign.io/countersign/server/admin/apply"
-	"countersign.io/countersign/server/admin/insight"
-	"countersign.io/countersign/server/admin/inuse"
+	"countersign.io/countersign/server/admin/impact"
 	"countersign.io/countersign/server/admin/login"
-	"countersign.io/countersign/server/admin/operator"
 	"countersign.io/countersign/server/admin/scopes"
+	"countersign.io/countersign/server/admin/search"
 	"countersign.io/countersign/server/audit/anchors"
 	"countersign.io/countersign/server/audit/export"
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/authority/downstreams"
-	"countersign.io/countersign/server/authority/holders"
 	"countersign.io/countersign/server/authority/migration"
 	"countersign.io/countersign/server/authority/presence"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/authn"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/rpc"
@@ -51,13 +51,13 @@ import (
 	"countersign.io/countersign/server/identities/providers"
 	"countersign.io/countersign/server/identities/push"
 	"countersign.io/countersign/server/identities/revocations"
-	"countersign.io/countersign/server/kube/joined"
+	"countersign.io/countersign/server/kube/kubejoin"
 	"countersign.io/countersign/server/kube/owncluster"
 	"countersign.io/countersign/server/mesh/directory"
 	"countersign.io/countersign/server/mesh/intentions"
 	"countersign.io/countersign/server/secrets"
-	"countersign.io/countersign/server/secrets/copies"
 	"countersign.io/countersign/server/secrets/databases"
+	"countersign.io/countersign/server/secrets/secretcache"
 	"countersign.io/countersign/server/secrets/secretholders"
 	"countersign.io/countersign/server/secrets/transit"
 )
@@ -116,7 +116,7 @@ type Authorities struct {
 }
 
 // Holders describes the ACME hosts and OIDC consumers that fetch the keys.
-type Holders = holders.Settings
+type Holders = rollout.Settings
 
 // Ports says where calls arrive and who may make them.
 type Ports struct {
@@ -149,7 +149,7 @@ type Disk struct {
 	// Keep saves the state's authorities and members, which this member needs after a restart before it has its state
 	// again. One goroutine calls it after each change, and again after an error.
 	Keep func() error
-	// IssuedUntil and KeepIssued are Until and Keep of usage.Config.
+	// IssuedUntil and KeepIssued are Until and Keep of livesvids.Config.
 	IssuedUntil map[string]time.Time
 	KeepIssued  func(map[string]time.Time) error
 	Clock       clock.Source
@@ -158,7 +158,7 @@ type Disk struct {
 	BackupWithKey func(ctx context.Context, w io.Writer, key []byte) error
 	// BackupStored is told the revision of a backup that a client has stored. It may be nil.
 	BackupStored func(revision uint64)
-	// BackupKey is that of operator.Config.
+	// BackupKey is that of adminapi.Config.
 	BackupKey func() string
 	// IsSealKey is that of backupkeys.Service.
 	IsSealKey func(ctx context.Context, key []byte) bool
@@ -185,18 +185,18 @@ type State interface {
 	backupkeys.State
 	presence.State
 	clock.State
-	copies.State
+	secretcache.State
 	secretholders.State
 	databases.State
 	effects.State
-	inuse.State
+	impact.State
 	issuance.State
-	joined.State
+	kubejoin.State
 	dataloss.State
 	membership.State
 	migration.Store
-	operator.State
-	operator.TokenStore
+	adminapi.State
+	adminapi.TokenStore
 	federations.State
 	login.Store
 	providers.Store
@@ -217,9 +217,9 @@ type Pods interface {
 	authn.PodWatch
 	directory.Kube
 	issuance.Pods
-	operator.Pods
+	adminapi.Pods
 	push.Pods
-	// SameKeys is that of joined.Config.
+	// SameKeys is that of kubejoin.Config.
 	SameKeys(*identity.KubeCluster) string
 	// SetInterest sets the labels and owners that entries name, by kube cluster.
 	SetInterest(map[string]identity.Interest)
@@ -232,7 +232,7 @@ type Audit interface {
 	anchors.Files
 	rpc.Audit
 	export.Audit
-	insight.Audit
+	search.Audit
 	// Ready returns why nothing can be recorded now, or nil.
 	Ready() error
 }

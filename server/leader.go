@@ -42,7 +42,7 @@ func (s *Server) RunLeader(ctx context.Context) error {
 		s.migration.RunLeader,
 		s.sites.RunLeader,
 		s.leadHome,
-		s.joined.RunLeader,
+		s.kubeJoin.RunLeader,
 		s.census.RunLeader,
 		s.clock.RunLeader,
 		s.databases.RunLeader,

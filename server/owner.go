@@ -23,7 +23,7 @@ import (
 type Stats struct {
 	Agents       int // that have a Sync stream with this member
 	Connects     push.RecordStats
-	Failing      int // see refused.Failing.Warnings
+	Failing      int // see failures.Failing.Warnings
 	Refused      map[codes.Code]uint64
 	Reasons      [identity.Refusals]uint64
 	Authority    authority.Stats
@@ -55,7 +55,7 @@ func (s *Server) TimeInDoubt() bool { return s.clock.TimeInDoubt() }
 func (s *Server) UpstreamEnds() time.Time { return s.authority.UpstreamEnds() }
 
 // PinFaults counts the joined Kubernetes clusters whose CA pin has stopped working, or may stop at the next rotation.
-func (s *Server) PinFaults() int { return s.joined.PinFaults() }
+func (s *Server) PinFaults() int { return s.kubeJoin.PinFaults() }
 
 // PartnersUnread counts the partners whose last refresh failed; 0 unless this member leads.
 func (s *Server) PartnersUnread() int { return s.partners.Unread() }
@@ -98,11 +98,11 @@ func (s *Server) IntentionStatus(ctx context.Context,
 
 // KubeStates asks every member for the status of the registered kube clusters.
 func (s *Server) KubeStates(ctx context.Context) ([]*adminv1.KubeClusterStatus, error) {
-	return s.operator.KubeStates(ctx)
+	return s.adminAPI.KubeStates(ctx)
 }
 
 // KubeTroubles lists this member's problems with registered kube clusters. It does not block.
-func (s *Server) KubeTroubles() []peers.KubeTrouble { return s.operator.KubeTroubles() }
+func (s *Server) KubeTroubles() []peers.KubeTrouble { return s.adminAPI.KubeTroubles() }
 
 // HasSidecars reports whether a pod without an agent is connected to this member.
 func (s *Server) HasSidecars() bool { return s.push.HasSidecars() }

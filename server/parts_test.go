@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/admin/operator"
+	"countersign.io/countersign/server/admin/adminapi"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/change/write"
 )
@@ -14,7 +14,7 @@ import (
 func TestForgottenPartIsNamed(t *testing.T) {
 	type config struct {
 		Writes *write.Path
-		Access operator.Access
+		Access adminapi.Access
 		Ready  func() error
 		Timer  rpc.Timer `part:"optional"`
 		Limit  int

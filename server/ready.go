@@ -301,7 +301,7 @@ func (s *Server) examineIssuing(_ context.Context, x *checks.Report) {
 // that does not work as configured. Ready says whether the member issues now.
 func (s *Server) Degraded() []string {
 	out := append(s.authority.Degraded(), s.home.Troubles()...)
-	for _, t := range s.operator.KubeTroubles() {
+	for _, t := range s.adminAPI.KubeTroubles() {
 		out = append(out, t.String())
 	}
 	out = slices.Concat(out, s.membership.KeyTrouble(), s.keeper.troubles(), s.partners.Troubles(),

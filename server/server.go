@@ -25,25 +25,25 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/admin/adminapi"
 	"countersign.io/countersign/server/admin/apply"
-	"countersign.io/countersign/server/admin/insight"
-	"countersign.io/countersign/server/admin/inuse"
+	"countersign.io/countersign/server/admin/impact"
 	"countersign.io/countersign/server/admin/login"
-	"countersign.io/countersign/server/admin/operator"
 	"countersign.io/countersign/server/admin/scopes"
+	"countersign.io/countersign/server/admin/search"
 	"countersign.io/countersign/server/audit/anchors"
 	"countersign.io/countersign/server/audit/export"
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/authority/downstreams"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/authority/migration"
 	"countersign.io/countersign/server/authority/presence"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/change/aggregate"
 	"countersign.io/countersign/server/change/effects"
-	"countersign.io/countersign/server/change/gather"
-	"countersign.io/countersign/server/checks/refused"
-	"countersign.io/countersign/server/checks/worked"
+	"countersign.io/countersign/server/checks/failures"
+	"countersign.io/countersign/server/checks/recentuse"
 	"countersign.io/countersign/server/cluster/clock"
 	"countersign.io/countersign/server/cluster/dataloss"
 	"countersign.io/countersign/server/cluster/membership"
@@ -56,13 +56,13 @@ import (
 	"countersign.io/countersign/server/identities/providers"
 	"countersign.io/countersign/server/identities/push"
 	"countersign.io/countersign/server/identities/revocations"
-	"countersign.io/countersign/server/kube/joined"
+	"countersign.io/countersign/server/kube/kubejoin"
 	"countersign.io/countersign/server/kube/owncluster"
 	"countersign.io/countersign/server/mesh/directory"
 	"countersign.io/countersign/server/mesh/intentions"
 	"countersign.io/countersign/server/secrets"
-	"countersign.io/countersign/server/secrets/copies"
 	"countersign.io/countersign/server/secrets/databases"
+	"countersign.io/countersign/server/secrets/secretcache"
 	"countersign.io/countersign/server/secrets/secretholders"
 	"countersign.io/countersign/server/secrets/transit"
 )
@@ -71,49 +71,49 @@ import (
 type Server struct {
 	cfg Config
 
-	access     *access.Service
-	rpc        *rpc.Server
-	clock      *clock.Service
-	ledger     *usage.Ledger
-	partners   *federations.Service
-	providers  *providers.Service
-	scopes     *scopes.Service
-	people     *login.Service
-	issuance   *issuance.Service
-	brokers    *brokers.Service
-	accounts   *acmeaccounts.Service
-	admission  *admission.Service
-	push       *push.Service
-	directory  *directory.Service
-	operator   *operator.Service
-	planner    *effects.Planner
-	export     *export.Service
-	rules      *intentions.Service
-	secrets    *secrets.Service
-	copies     *copies.Service
-	holdings   *secretholders.Service
-	firstReady atomic.Pointer[time.Time] // see watchReady
-	gather     *gather.Service
-	inUse      *inuse.Service
-	refused    *refused.Tracker
-	failing    *refused.Failing
-	worked     *worked.Memory
-	nodeCerts  *nodecerts.Checker
-	transit    *transit.Service
-	databases  *databases.Service
-	home       *owncluster.Service
-	holders    *holders.List
-	joined     *joined.Service
-	manifests  *apply.Service
-	revoking   *revocations.Service
-	sites      *downstreams.Service
-	membership *membership.Service
-	census     *presence.Service
-	migration  *migration.Service
-	authority  *authority.Service
-	insight    *insight.Service
-	anchors    *anchors.Service
-	losses     *dataloss.Service
+	access      *access.Service
+	rpc         *rpc.Server
+	clock       *clock.Service
+	ledger      *livesvids.Ledger
+	partners    *federations.Service
+	providers   *providers.Service
+	scopes      *scopes.Service
+	people      *login.Service
+	issuance    *issuance.Service
+	brokers     *brokers.Service
+	accounts    *acmeaccounts.Service
+	admission   *admission.Service
+	push        *push.Service
+	directory   *directory.Service
+	adminAPI    *adminapi.Service
+	planner     *effects.Planner
+	export      *export.Service
+	rules       *intentions.Service
+	secrets     *secrets.Service
+	secretCache *secretcache.Service
+	holdings    *secretholders.Service
+	firstReady  atomic.Pointer[time.Time] // see watchReady
+	aggregate   *aggregate.Service
+	impact      *impact.Service
+	refusals    *failures.Tracker
+	failing     *failures.Failing
+	recentUse   *recentuse.Memory
+	nodeCerts   *nodecerts.Checker
+	transit     *transit.Service
+	databases   *databases.Service
+	home        *owncluster.Service
+	rollout     *rollout.List
+	kubeJoin    *kubejoin.Service
+	manifests   *apply.Service
+	revoking    *revocations.Service
+	sites       *downstreams.Service
+	membership  *membership.Service
+	census      *presence.Service
+	migration   *migration.Service
+	authority   *authority.Service
+	search      *search.Service
+	anchors     *anchors.Service
+	losses      *dataloss.Service
 
 	keeper   *keeper
 	health   *health.Server
@@ -181,7 +181,7 @@ func (s *Server) Run(ctx context.Context) error {
 	// These parts retry their own failures as tasks, or cannot fail.
 	g.Go(func() error { s.reachOldestLevel(ctx); return nil })
 	g.Go(func() error { return s.directory.Run(ctx) })
-	g.Go(func() error { return s.insight.Run(ctx) })
+	g.Go(func() error { return s.search.Run(ctx) })
 	g.Go(func() error { return s.clock.Run(ctx) })
 	g.Go(func() error { return s.membership.Run(ctx) })
 	g.Go(func() error { return s.watchReady(ctx) })
@@ -191,11 +191,11 @@ func (s *Server) Run(ctx context.Context) error {
 	g.Go(func() error { s.runProbes(ctx); return nil })
 	g.Go(func() error {
 		<-s.started // a state that is being replayed has deleted clusters and old tokens
-		s.joined.RunPins(ctx)
+		s.kubeJoin.RunPins(ctx)
 		return nil
 	})
 	g.Go(func() error { s.anchors.Run(ctx); return nil })
-	g.Go(func() error { s.worked.Run(ctx); return nil })
+	g.Go(func() error { s.recentUse.Run(ctx); return nil })
 	g.Go(func() error { s.failing.Run(ctx); return nil })
 	g.Go(func() error { endStart(ctx, s.Ready, s.started); return nil })
 	g.Go(func() error {
@@ -275,7 +275,7 @@ func (s *Server) applyChanges(changes []identity.Change) {
 		s.issuance.LoadClusters()
 	}
 	if bundle || clusters {
-		s.joined.Wake()
+		s.kubeJoin.Wake()
 	}
 	if facts {
 		s.cfg.Pods.SetInterest(s.cfg.State.Interests())
@@ -289,12 +289,12 @@ func (s *Server) applyChanges(changes []identity.Change) {
 	s.sites.Apply(changes)
 	s.push.Apply(changes)
 	s.directory.Apply(changes)
-	s.copies.Apply(changes) // before the holders are told to ask again
+	s.secretCache.Apply(changes) // before the holders are told to ask again
 	s.secrets.Apply(changes)
 	s.transit.Apply(changes)
 	s.databases.Apply(changes)
 	s.brokers.Reconsider()
-	s.insight.Apply(changes)
+	s.search.Apply(changes)
 	if slices.ContainsFunc(changes, changesDependencies) {
 		s.cfg.Probes.Monitor.Changed()
 	}

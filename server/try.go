@@ -10,7 +10,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/admin/operator"
+	"countersign.io/countersign/server/admin/adminapi"
 	"countersign.io/countersign/server/calls/authn/scope"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/change/write"
@@ -90,12 +90,12 @@ func (s *Server) newTrials() trials {
 		func(*adminv1.SetBackupKeyRequest) string {
 			return "the cluster would encrypt its backups with this key"
 		})
-	addTrial(t, adminv1.Admin_CreateToken_FullMethodName, s.operator.CreateToken,
+	addTrial(t, adminv1.Admin_CreateToken_FullMethodName, s.adminAPI.CreateToken,
 		func(r *adminv1.CreateTokenRequest) string {
 			return "a join token would be created for one " + r.Purpose
 		})
 	addTrial(t, adminv1.JoinTokens_RevokeJoinToken_FullMethodName,
-		operator.Tokens{Service: s.operator, Store: s.cfg.State}.RevokeJoinToken,
+		adminapi.Tokens{Service: s.adminAPI, Store: s.cfg.State}.RevokeJoinToken,
 		says[*adminv1.RevokeJoinTokenRequest]("join token %s would be revoked"))
 	addTrial(t, adminv1.Roles_PutRoleBinding_FullMethodName, s.people.PutRoleBinding,
 		func(r *adminv1.PutRoleBindingRequest) string {

@@ -23,25 +23,25 @@ import (
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/admin/adminapi"
 	"countersign.io/countersign/server/admin/apply"
-	"countersign.io/countersign/server/admin/insight"
-	"countersign.io/countersign/server/admin/inuse"
+	"countersign.io/countersign/server/admin/impact"
 	"countersign.io/countersign/server/admin/login"
-	"countersign.io/countersign/server/admin/operator"
 	"countersign.io/countersign/server/admin/scopes"
+	"countersign.io/countersign/server/admin/search"
 	"countersign.io/countersign/server/audit/anchors"
 	"countersign.io/countersign/server/audit/export"
 	"countersign.io/countersign/server/audit/logsearch"
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/authority/downstreams"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/authority/migration"
 	"countersign.io/countersign/server/authority/presence"
-	"countersign.io/countersign/server/authority/usage"
 	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/change/aggregate"
 	"countersign.io/countersign/server/change/effects"
-	"countersign.io/countersign/server/change/gather"
 	"countersign.io/countersign/server/change/write"
-	"countersign.io/countersign/server/checks/worked"
+	"countersign.io/countersign/server/checks/recentuse"
 	"countersign.io/countersign/server/cluster/clock"
 	"countersign.io/countersign/server/cluster/dataloss"
 	"countersign.io/countersign/server/cluster/debugging"
@@ -55,14 +55,14 @@ import (
 	"countersign.io/countersign/server/identities/providers"
 	"countersign.io/countersign/server/identities/push"
 	"countersign.io/countersign/server/identities/revocations"
-	"countersign.io/countersign/server/kube/joined"
 	"countersign.io/countersign/server/kube/kubedrift"
+	"countersign.io/countersign/server/kube/kubejoin"
 	"countersign.io/countersign/server/kube/owncluster"
 	"countersign.io/countersign/server/mesh/directory"
 	"countersign.io/countersign/server/mesh/intentions"
 	"countersign.io/countersign/server/secrets"
-	"countersign.io/countersign/server/secrets/copies"
 	"countersign.io/countersign/server/secrets/databases"
+	"countersign.io/countersign/server/secrets/secretcache"
 	"countersign.io/countersign/server/secrets/secretholders"
 	"countersign.io/countersign/server/secrets/transit"
 )
@@ -91,7 +91,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.scopes = scopes.New(demand(m, scopes.Config{
 		TrustDomain: c.TrustDomain, State: c.State, Writes: writes, Now: c.Now, Checks: s.declaredChecks,
 	}))
-	s.worked = worked.New(demand(m, worked.Config{Now: c.Now, ReadLog: s.readOwnLog}))
+	s.recentUse = recentuse.New(demand(m, recentuse.Config{Now: c.Now, ReadLog: s.readOwnLog}))
 	s.failing = s.newFailing(m)
 	tracked := trackedAudit{c.Audit, s}
 	s.rpc, err = rpc.New(demand(m, rpc.Config{
@@ -107,7 +107,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Jumped:    func() { s.authority.WakeRotations(); s.databases.Reconsider() },
 		Confirmed: func() { s.authority.WakeRotations(); s.authority.WakeUpstream(); s.databases.Reconsider() },
 	}))
-	s.ledger = usage.NewLedger(demand(m, usage.Config{
+	s.ledger = livesvids.NewLedger(demand(m, livesvids.Config{
 		State: c.State, Until: c.IssuedUntil, Keep: c.KeepIssued, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, Now: c.Now,
 	}))
 	s.partners, err = federations.New(demand(m, federations.Config{
@@ -117,7 +117,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	if err != nil {
 		return err
 	}
-	s.holders = s.newHolders(m)
+	s.rollout = s.newHolders(m)
 	s.issuance = issuance.New(demand(m, issuance.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: tracked, Pods: c.Pods, Access: s.access,
 		Ledger: s.ledger, Ready: s.Ready, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL,
@@ -143,7 +143,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 			return s.revoking.CheckACMEKey(ctx, id, key)
 		},
 	}))
-	s.refused = s.newRefused(m)
+	s.refusals = s.newRefused(m)
 	s.admission = admission.New(demand(m, admission.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Access: s.access,
 		Issuer: s.issuance, Ledger: s.ledger, Ready: s.Ready,
@@ -157,7 +157,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.push = push.New(demand(m, push.Config{
 		Self: c.Self, State: c.State, Access: s.access, Issuer: s.issuance, Partners: s.partners,
 		Ready: s.readyAfterStart, Pods: c.Pods,
-		Steady: s.clock.Steady, Audit: s.rpc, AgentChanged: func() { s.insight.AgentChanged() },
+		Steady: s.clock.Steady, Audit: s.rpc, AgentChanged: func() { s.search.AgentChanged() },
 		CheckProvided: s.providers.CheckWorkload,
 		WorkloadOf:    issuance.WorkloadOf,
 		CallFailed:    s.failing.NoteTraffic,
@@ -174,21 +174,23 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.directory = directory.New(demand(m, directory.Config{
 		Self: c.Self, State: c.State, Kube: c.Pods, Issuer: s.issuance, Access: s.access, MeshCluster: c.MeshCluster,
 		Members: cluster, FetchExports: c.FetchExports, HomeCluster: homeCluster, HomeNamespace: homeNamespace,
-		KernelLacks: s.push.KernelLacks, JoinedMeshes: func() []string { return s.joined.MeshClusters() },
-		Enforcements: func(ctx context.Context) ([]usage.Enforcement, []string) { return s.rules.Enforcements(ctx) },
+		KernelLacks: s.push.KernelLacks, JoinedMeshes: func() []string { return s.kubeJoin.MeshClusters() },
+		Enforcements: func(ctx context.Context) ([]livesvids.Enforcement, []string) {
+			return s.rules.Enforcements(ctx)
+		},
 	}))
-	s.gather = gather.New(demand(m, gather.Config{
+	s.aggregate = aggregate.New(demand(m, aggregate.Config{
 		Self: c.Self, Cluster: cluster, Workloads: s.push, Checks: s.checksForOtherMember, Probes: c.Probes.Monitor,
 	}))
-	s.inUse = inuse.New(demand(m, inuse.Config{
-		Self: c.Self, Cluster: cluster, State: c.State, Worked: s.worked, Workloads: s.push.WorkloadsWith,
+	s.impact = impact.New(demand(m, impact.Config{
+		Self: c.Self, Cluster: cluster, State: c.State, Worked: s.recentUse, Workloads: s.push.WorkloadsWith,
 		HeldSecrets: s.push.SecretsHeldNow, IssuerFor: s.issuerFor,
 	}))
 	s.planner = effects.New(demand(m, effects.Config{
-		Self: c.Self, State: c.State, Count: s.gather.Count, Federation: s.partners.EntryWarnings,
+		Self: c.Self, State: c.State, Count: s.aggregate.Count, Federation: s.partners.EntryWarnings,
 		Providers: s.providers.EntryWarnings, ReadBarrier: cluster.ReadBarrier, Development: c.Development,
 		KubernetesKeys: func(prefix string) []string { return s.transit.KubernetesKeys(prefix) },
-		Leases:         c.State.Leases, InUse: s.inUse.Assess,
+		Leases:         c.State.Leases, InUse: s.impact.Assess,
 		Chain:     func(e *identity.Entry) []string { return s.authority.EntryWarnings(e) },
 		Lifetimes: func(e *identity.Entry) []string { return s.authority.ShortenedLifetimes(e) },
 		ListLeases: func(ctx context.Context, r *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error) {
@@ -199,15 +201,15 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 			return s.databases.ListDatabases(ctx, r)
 		},
 	}))
-	s.joined = joined.New(demand(m, joined.Config{
+	s.kubeJoin = kubejoin.New(demand(m, kubejoin.Config{
 		Self: c.Self, State: c.State, Seal: c.Sealing.Seal, Open: c.Sealing.Open, Record: s.rpc.Record,
 		SameKeys: c.Pods.SameKeys, MembersNamespace: c.Home.Namespace,
 	}))
-	s.operator = operator.New(demand(m, operator.Config{
+	s.adminAPI = adminapi.New(demand(m, adminapi.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, Pods: c.Pods, Access: s.access,
-		Clock: s.clock, Push: s.push, Partners: s.partners, Planner: s.planner, Writes: writes, Joined: s.joined,
-		Gather: s.gather, BackupKey: c.BackupKey,
-		Health: demand(m, operator.Health{
+		Clock: s.clock, Push: s.push, Partners: s.partners, Planner: s.planner, Writes: writes, Joined: s.kubeJoin,
+		Gather: s.aggregate, BackupKey: c.BackupKey,
+		Health: demand(m, adminapi.Health{
 			Ready: s.Ready, Degraded: s.Degraded, Checks: s.checks,
 			Census: func(ctx context.Context) presence.Result {
 				return s.census.Take(withoutSilent(ctx, c.MemberID, cluster), identity.AuthorityX509, "")
@@ -220,7 +222,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Planner: s.planner, Writes: writes, Delivery: s.push.RuleDelivery, QueryAudit: c.Audit.Query,
 		Enforcement: s.push.Enforcement, ActiveAgents: s.access.ActiveAgents, Logs: logs,
 	}))
-	s.copies = copies.New(demand(m, copies.Config{Self: c.Self, State: c.State, Cluster: cluster}))
+	s.secretCache = secretcache.New(demand(m, secretcache.Config{Self: c.Self, State: c.State, Cluster: cluster}))
 	s.holdings = secretholders.New(demand(m, secretholders.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, Reports: s.push.HeldSecrets,
 		FirstReady: s.firstReady.Load,
@@ -229,7 +231,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: tracked, Access: s.access,
 		Issuer: s.issuance, Clock: s.clock, Ready: s.Ready, ScanLog: s.rules.ScanLog, Planner: s.planner,
 		Envelope: secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
-		Writes:   writes, Copies: s.copies, MaxTTL: c.MaxSecretTTL, Logs: logs,
+		Writes:   writes, Copies: s.secretCache, MaxTTL: c.MaxSecretTTL, Logs: logs,
 		ProveForVault: s.issuance.ProveForVault, ProveHeld: s.push.ProveHeld, AddHolders: s.holdings.AddHolders,
 		Reserved: demand(m, secrets.Reserved{
 			Transit: func(ctx context.Context, p secrets.Principal,
@@ -248,11 +250,12 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	}))
 	s.manifests = apply.New(c.State, demand(m, apply.Config{
 		Self: c.Self, RPC: s.rpc, Note: c.Audit.Note, ReadBarrier: cluster.ReadBarrier, Planner: s.planner,
-		Access: s.access, Operator: s.operator, Partners: s.partners, Providers: s.providers, Writes: writes,
+		Access: s.access, Operator: s.adminAPI, Partners: s.partners, Providers: s.providers, Writes: writes,
 		Accounts: s.accounts, People: s.people, Scopes: s.scopes,
 	}))
 	s.transit = transit.New(demand(m, transit.Config{
-		TrustDomain: c.TrustDomain, Now: c.Now, State: c.State, Gate: s.secrets, Records: s.secrets, Copies: s.copies,
+		TrustDomain: c.TrustDomain, Now: c.Now, State: c.State, Gate: s.secrets, Records: s.secrets,
+		Copies:      s.secretCache,
 		ReadBarrier: cluster.ReadBarrier,
 	}))
 	s.export = export.New(demand(m, export.Config{
@@ -266,16 +269,16 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.sites = downstreams.New(demand(m, downstreams.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, Ready: s.Ready, Connect: c.Authority.ConnectUpstream,
 		AdminRoles: c.AdminRoles, Enforcers: s.rules.Enforcers, Record: s.rpc.Record,
-		Downstreams: s.holders.Downstreams,
+		Downstreams: s.rollout.Downstreams,
 	}))
 	s.revoking = revocations.New(demand(m, revocations.Config{
 		Self: c.Self, State: c.State, Writes: writes, Logs: logs,
 		TimeOnRecord: s.clock.TimeOnRecord, Enforcers: s.rules.Enforcers,
-		Sites: s.sites.Enforcement, Holders: s.holders,
+		Sites: s.sites.Enforcement, Holders: s.rollout,
 	}))
 	s.home, err = owncluster.New(demand(m, owncluster.Config{
 		Self: c.Self, State: c.State, RPC: s.rpc, Home: c.Home,
-		Operator: kubedrift.Guard{Operator: s.operator, State: c.State}, ReadBarrier: cluster.ReadBarrier,
+		Operator: kubedrift.Guard{Operator: s.adminAPI, State: c.State}, ReadBarrier: cluster.ReadBarrier,
 	}))
 	if err != nil {
 		return err
@@ -290,13 +293,13 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.census, err = presence.New(demand(m, presence.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, RPC: s.rpc, Access: s.access, Clock: s.clock,
 		Ledger: s.ledger, Push: s.push, Open: c.Authority.Open, ForgetAfter: c.ForgetAgentsAfter,
-		Downstreams:  func(id string) []usage.Party { return s.authority.Downstreams(id) },
+		Downstreams:  func(id string) []livesvids.Party { return s.authority.Downstreams(id) },
 		BeforeForget: s.databases.ForgetAgents,
 	}))
 	if err != nil {
 		return err
 	}
-	s.insight = insight.New(demand(m, insight.Config{
+	s.search = search.New(demand(m, search.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, Audit: c.Audit, Access: s.access, Census: s.census.Take,
 		Inventories: s.directory.Inventories, Agents: s.push, Issuer: s.issuance, ACME: s.accounts.Certificates,
 		CheckSecret: s.secrets.CheckSecretAccess,
@@ -316,7 +319,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Gates: authority.NewGates(demand(m, authority.GatesConfig{
 			Self: c.Self, State: c.State, Clock: s.clock, Census: s.census, Ledger: s.ledger,
 			PublishAhead: c.Authority.PublishAhead, Uploaded: c.Authority.Uploaded, Settle: c.Authority.Settle,
-			ACME: s.accounts.Uses, SPIRELacks: s.migration.Lacks, Holders: s.holders,
+			ACME: s.accounts.Uses, SPIRELacks: s.migration.Lacks, Holders: s.rollout,
 		})),
 		Upstream: c.Authority.Upstream, Rotating: c.Authority.Rotating, RootSettle: c.Authority.RootSettle,
 		Probes: c.Probes.Monitor, Names: c.Authority.Names, Health: cluster.Health,
@@ -353,18 +356,18 @@ type (
 	databaseCalls      = databases.Service
 	directoryCalls     = directory.Service
 	exportCalls        = export.Service
-	insightCalls       = insight.Service
+	insightCalls       = search.Service
 	issuanceCalls      = issuance.Service
 	witCalls           = issuance.WIT
 	membershipCalls    = membership.Service
-	operatorCalls      = operator.Service
+	operatorCalls      = adminapi.Service
 	partnerCalls       = federations.Service
 	pushCalls          = push.Service
 	ruleCalls          = intentions.Service
 	secretCalls        = secrets.Service
 	transitCalls       = transit.Service
 	membershipPreviews = membership.Previews
-	operatorPreviews   = operator.Previews
+	operatorPreviews   = adminapi.Previews
 	rulePreviews       = intentions.Previews
 	secretPreviews     = secrets.Previews
 )
@@ -458,22 +461,22 @@ func (s *Server) registerServices() {
 		partnerCalls: s.partners, pushCalls: s.push, witCalls: s.issuance.WIT(s.cfg.WIT),
 	}
 	for _, g := range []rpc.GRPC{s.rpc.Agents, s.rpc.Guests} {
-		nodev1.RegisterNodeServer(g, s.refused.Observe(peer))
+		nodev1.RegisterNodeServer(g, s.refusals.Observe(peer))
 		nodev1.RegisterBrokersServer(g, s.brokers)
 		workloadv1.RegisterWorkloadServer(g, peer)
 		memberv1.RegisterMemberServer(g, peer)
 		memberv1.RegisterRefreshingServer(g, peer)
 		memberv1.RegisterRulesServer(g, rulesAPIs{ruleCalls: s.rules})
 		memberv1.RegisterSecretReadsServer(g, secretAPIs{secretCalls: s.secrets})
-		memberv1.RegisterCopiesServer(g, s.copies)
+		memberv1.RegisterCopiesServer(g, s.secretCache)
 		memberv1.RegisterSecretHoldersServer(g, s.holdings)
-		memberv1.RegisterGatherServer(g, s.gather)
+		memberv1.RegisterGatherServer(g, s.aggregate)
 		memberv1.RegisterOutcomesServer(g, s.failing)
-		memberv1.RegisterInUseServer(g, s.inUse)
+		memberv1.RegisterInUseServer(g, s.impact)
 		memberv1.RegisterAuditLogServer(g, auditAPIs{exportCalls: s.export})
-		memberv1.RegisterEventsServer(g, insightAPIs{insightCalls: s.insight})
+		memberv1.RegisterEventsServer(g, insightAPIs{insightCalls: s.search})
 		memberv1.RegisterACMEPeersServer(g, s.accounts)
-		memberv1.RegisterServedServer(g, insightAPIs{insightCalls: s.insight})
+		memberv1.RegisterServedServer(g, insightAPIs{insightCalls: s.search})
 		secretv1.RegisterBrokerServer(g, secretAPIs{secretCalls: s.secrets})
 		memberv1.RegisterImportsServer(g, meshAPIs{directoryCalls: s.directory})
 		meshv1.RegisterDirectoryServer(g, meshAPIs{directoryCalls: s.directory})
@@ -485,16 +488,16 @@ func (s *Server) registerServices() {
 	}
 	admin := &adminAPIs{
 		authorityCalls: s.authority, clockCalls: s.clock, issuanceCalls: s.issuance, membershipCalls: s.membership,
-		exportCalls: s.export, operatorCalls: s.operator, partnerCalls: s.partners,
+		exportCalls: s.export, operatorCalls: s.adminAPI, partnerCalls: s.partners,
 	}
 	preview := previewAPI{
-		membershipPreviews: s.membership.Previews(), operatorPreviews: s.operator.Previews(),
+		membershipPreviews: s.membership.Previews(), operatorPreviews: s.adminAPI.Previews(),
 		rulePreviews: s.rules.Previews(), secretPreviews: s.secrets.Previews(), trials: s.newTrials(),
 	}
 	debug := debugging.Service{Collector: diagnostics.NewCollector(s.cfg.Debug, s.cfg.Log)}
 	for _, g := range []rpc.GRPC{s.rpc.Socket, s.rpc.Admins, s.rpc.Candidates} {
 		adminv1.RegisterAdminServer(g, admin)
-		adminv1.RegisterJoinTokensServer(g, operator.Tokens{Service: s.operator, Store: s.cfg.State})
+		adminv1.RegisterJoinTokensServer(g, adminapi.Tokens{Service: s.adminAPI, Store: s.cfg.State})
 		adminv1.RegisterFederationServer(g, admin)
 		adminv1.RegisterTrustServer(g, admin)
 		adminv1.RegisterMintServer(g, admin)
@@ -512,8 +515,8 @@ func (s *Server) registerServices() {
 		adminv1.RegisterSecretSyncsServer(g, secrets.SyncService{Read: s.secrets.ReadForSync, Record: s.rpc.Record})
 		adminv1.RegisterTransitServer(g, transitAPI{transitCalls: s.transit})
 		adminv1.RegisterAuditServer(g, auditAPIs{exportCalls: s.export})
-		adminv1.RegisterInsightServer(g, insightAPIs{insightCalls: s.insight})
-		adminv1.RegisterLiveServer(g, insightAPIs{insightCalls: s.insight})
+		adminv1.RegisterInsightServer(g, insightAPIs{insightCalls: s.search})
+		adminv1.RegisterLiveServer(g, insightAPIs{insightCalls: s.search})
 		adminv1.RegisterMeshServer(g, meshAPIs{directoryCalls: s.directory})
 		adminv1.RegisterACMEServer(g, s.accounts)
 		adminv1.RegisterMigrationsServer(g, s.migration)

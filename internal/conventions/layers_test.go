@@ -48,7 +48,7 @@ var rules = []rule{
 			return bothServices && areaOf(from) != areaOf(to) && !embedsProxy && !hooksServer
 		},
 		planted: []string{
-			"server/admin/operator store", "server/secrets/vaultapi server/secrets", "cmd/console server",
+			"server/admin/adminapi store", "server/secrets/vaultapi server/secrets", "cmd/console server",
 			"workloadapi agent",
 		},
 	},
@@ -58,7 +58,7 @@ var rules = []rule{
 		forbids: breaksServerOrder,
 		planted: []string{
 			"server/calls/rpc server/access", "server/access server/change/write",
-			"server/change/write server/admin/operator",
+			"server/change/write server/admin/adminapi",
 			"server/identities/issuance server/authority", "server/identities/push server/secrets",
 			"server/secrets/transit server",
 		},
@@ -112,7 +112,7 @@ var rules = []rule{
 		planted: []string{
 			"cmd/internal/admin store", "cmd/internal/run/kms server/secrets/transit",
 			"server/member server/change/write",
-			"cmd/internal/cli server/member/simulated", "server/admin/operator raft",
+			"cmd/internal/cli server/member/simulated", "server/admin/adminapi raft",
 			"cmd/console server/cluster/backup",
 			"controller audit", "cmd/internal/admin/client server/member",
 		},

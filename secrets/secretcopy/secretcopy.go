@@ -1,4 +1,4 @@
-// Package secretcopy encodes what the holder of a secret's copy tells a member about it. server/secrets/copies
+// Package secretcopy encodes what the holder of a secret's copy tells a member about it. server/secrets/secretcache
 // answers.
 package secretcopy
 

@@ -9,7 +9,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/internal/times"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/checks"
 )
 
@@ -48,7 +48,7 @@ func (s *Service) nearsEnd(c *x509.Certificate, now time.Time) bool {
 
 // belowCluster reports whether the upstream is a Countersign cluster.
 func (s *Service) belowCluster() bool {
-	return holders.HasUpstreamCluster(s.cfg.State.Foreign(), s.cfg.State.Authorities())
+	return rollout.HasUpstreamCluster(s.cfg.State.Foreign(), s.cfg.State.Authorities())
 }
 
 // chainHasAged reports whether a certificate above the authority has come near its end since the authority was signed.

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/checks"
 )
 
@@ -40,12 +40,12 @@ func (r *rotor) account(ttl time.Duration, client bool) {
 }
 
 // holds makes the members report the use until it expires.
-func (r *rotor) holds(u usage.AccountUse) {
-	r.srv.cfg.Gates.cfg.ACME = func(context.Context, string, time.Time) ([]usage.AccountUse, []string) {
+func (r *rotor) holds(u livesvids.AccountUse) {
+	r.srv.cfg.Gates.cfg.ACME = func(context.Context, string, time.Time) ([]livesvids.AccountUse, []string) {
 		if !r.Now.Before(u.Until) {
 			return nil, nil
 		}
-		return []usage.AccountUse{u}, nil
+		return []livesvids.AccountUse{u}, nil
 	}
 }
 
@@ -62,7 +62,7 @@ func TestOnlyACompromiseTakesADownloadForADeployment(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newRotor(t)
-			r.holds(usage.AccountUse{Account: "shop", Certificates: c.unreplaced, Until: r.Now.Add(time.Hour)})
+			r.holds(livesvids.AccountUse{Account: "shop", Certificates: c.unreplaced, Until: r.Now.Add(time.Hour)})
 			r.begin(x509Kind, func(x *identity.Rotation) { x.Taint, x.Compromised = c.taint, c.compromised })
 			for range 4 {
 				r.led(x509Kind)
@@ -126,9 +126,9 @@ func TestUseGateFollowsTheLongestACMECertificate(t *testing.T) {
 	}{
 		"nothing was issued": {true, func(*rotor, string) {}, 0},
 		"a host holds one": {true, func(r *rotor, _ string) {
-			r.holds(usage.AccountUse{Account: "shop", Certificates: 1, Until: r.Now.Add(week)})
+			r.holds(livesvids.AccountUse{Account: "shop", Certificates: 1, Until: r.Now.Add(week)})
 		}, week},
-		"a member has restarted": {true, restarted, week + usage.MaxAhead},
+		"a member has restarted": {true, restarted, week + livesvids.MaxAhead},
 		"a member is lost":       {true, lost, week},
 		"the TTL was lowered since": {true, func(r *rotor, old string) {
 			restarted(r, old)
@@ -137,9 +137,9 @@ func TestUseGateFollowsTheLongestACMECertificate(t *testing.T) {
 			lower.TTL = time.Hour
 			_, err := r.State.UpdateACMEAccount(r.T.Context(), lower)
 			r.State.Must(err)
-		}, week + usage.MaxAhead},
+		}, week + livesvids.MaxAhead},
 		"a member is lost, and nobody has joined": {false, lost, day},
-		"the clients are gone":                    {false, restarted, day + time.Hour + usage.MaxAhead},
+		"the clients are gone":                    {false, restarted, day + time.Hour + livesvids.MaxAhead},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newRotor(t)

@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/authority/internal/chaintrial"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/calls/state"
@@ -150,6 +150,6 @@ func (s *Service) WakeDownstreams() { s.downstreams.bundle.Notify() }
 
 // Downstreams lists the downstream clusters that this member knows, with their use of the authority. For a JWT
 // authority, the leader of a downstream cluster adds its upstream cluster.
-func (s *Service) Downstreams(authority string) []usage.Party {
+func (s *Service) Downstreams(authority string) []livesvids.Party {
 	return append(s.downstreams.parties(s.endedTogether(authority)), s.upstreamParty(authority)...)
 }

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/rollout"
 )
 
 func TestFourthRotationWarnsOfJava(t *testing.T) {
@@ -17,7 +17,7 @@ func TestFourthRotationWarnsOfJava(t *testing.T) {
 		res, err := r.srv.Rotate(t.Context(), &adminv1.RotateRequest{Kind: "x509", DryRun: true})
 		r.State.Must(err)
 		named := slices.ContainsFunc(res.Holders, func(h *adminv1.TrustHolder) bool {
-			return h.Kind == string(holders.Java)
+			return h.Kind == string(rollout.Java)
 		})
 		if named != (n == 4) {
 			t.Errorf("rotation %d names Java servers: %t, want that only of the fourth", n, named)
@@ -28,7 +28,7 @@ func TestFourthRotationWarnsOfJava(t *testing.T) {
 	}
 	active := r.Active(x509Kind)
 	late := active.NotAfter.Add(-time.Hour)
-	if got := list.ChainLimits(&active, late); len(got) != 1 || got[0].Kind != holders.OldPin {
+	if got := list.ChainLimits(&active, late); len(got) != 1 || got[0].Kind != rollout.OldPin {
 		t.Errorf("after the earlier roots have expired, got %+v, want only the pin", got)
 	}
 }

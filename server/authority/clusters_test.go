@@ -7,7 +7,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
 )
@@ -24,7 +24,7 @@ func (s *site) publish() {
 }
 
 // wantHolder checks what the last rotation's report says about a cluster, and the severity of the finding about it.
-func (s *site) wantHolder(kind identity.AuthorityKind, who holders.Kind, state holders.State, severity string) {
+func (s *site) wantHolder(kind identity.AuthorityKind, who rollout.Kind, state rollout.State, severity string) {
 	s.T.Helper()
 	var gotState, gotSeverity string
 	for _, h := range s.srv.holdersOfRotation(s.T.Context(), new(s.rotation(kind)), false) {
@@ -86,26 +86,26 @@ func TestJWTTaintNamesTheUpstreamCluster(t *testing.T) {
 	s.State.Must(s.srv.EnsureAuthorities(t.Context()))
 	s.publish()
 	s.taintNow(jwt)
-	s.wantHolder(jwt, holders.Upstream, holders.NotYet, "")
+	s.wantHolder(jwt, rollout.Upstream, rollout.NotYet, "")
 	s.loop.receive(nil, errLost)
-	s.wantHolder(jwt, holders.Upstream, holders.CannotKnow, checks.Warning)
+	s.wantHolder(jwt, rollout.Upstream, rollout.CannotKnow, checks.Warning)
 	s.publish()
-	s.wantHolder(jwt, holders.Upstream, holders.HasIt, "")
+	s.wantHolder(jwt, rollout.Upstream, rollout.HasIt, "")
 }
 
 func TestX509TaintNamesTheUpstreamCluster(t *testing.T) {
 	s := newSite(t)
 	s.withHolders().Foreign = s.State.Foreign
 	s.taintNow(x509Kind)
-	s.wantHolder(x509Kind, holders.Upstream, "", "") // so far the upstream is a company's CA
+	s.wantHolder(x509Kind, rollout.Upstream, "", "") // so far the upstream is a company's CA
 	s.publish()
-	s.wantHolder(x509Kind, holders.Upstream, holders.NotYet, checks.Warning)
+	s.wantHolder(x509Kind, rollout.Upstream, rollout.NotYet, checks.Warning)
 	s.Now = s.Now.Add(strandedWarning)
-	s.wantHolder(x509Kind, holders.Upstream, holders.NotYet, checks.Notice)
+	s.wantHolder(x509Kind, rollout.Upstream, rollout.NotYet, checks.Notice)
 	s.up.Rotate(t)
 	s.publish()
 	s.taintNow(x509Kind)
-	s.wantHolder(x509Kind, holders.Upstream, holders.HasIt, "")
+	s.wantHolder(x509Kind, rollout.Upstream, rollout.HasIt, "")
 }
 
 func TestDownstreamClusterHasATaintOnlyWithoutItsRoot(t *testing.T) {
@@ -120,14 +120,14 @@ func TestDownstreamClusterHasATaintOnlyWithoutItsRoot(t *testing.T) {
 	first := s.Active(x509Kind).ID
 	s.taintNow(x509Kind)
 	report()
-	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checks.Warning)
+	s.wantHolder(x509Kind, rollout.Downstream, rollout.NotYet, checks.Warning)
 	s.up.Rotate(t)
 	s.loop.receive(&identity.Above{Foreign: identity.Foreign{X509: [][]byte{s.up.Root.Raw}}}, nil)
 	s.taintNow(x509Kind)
 	report(first)
-	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checks.Warning)
+	s.wantHolder(x509Kind, rollout.Downstream, rollout.NotYet, checks.Warning)
 	report()
-	s.wantHolder(x509Kind, holders.Downstream, holders.HasIt, "")
+	s.wantHolder(x509Kind, rollout.Downstream, rollout.HasIt, "")
 }
 
 func TestUnusedAuthorityDoesNotHoldUpTheUpstream(t *testing.T) {
@@ -266,13 +266,13 @@ func TestReplacedRootCountsUntilItLeavesTheBundles(t *testing.T) {
 	s.companyReports(s.up.Root.Raw)
 	s.State.Must(s.srv.activate(t.Context(), s.x509By(identity.AuthorityPrepared), false))
 	report()
-	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checks.Warning)
+	s.wantHolder(x509Kind, rollout.Downstream, rollout.NotYet, checks.Warning)
 	s.wantWarning("while the bundle has the old root", "taint --now "+second.ID)
 	s.State.Must(s.srv.revoke(t.Context(), &second))
 	report(second.ID)
-	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checks.Warning)
+	s.wantHolder(x509Kind, rollout.Downstream, rollout.NotYet, checks.Warning)
 	report()
-	s.wantHolder(x509Kind, holders.Downstream, holders.HasIt, "")
+	s.wantHolder(x509Kind, rollout.Downstream, rollout.HasIt, "")
 }
 
 func TestJWTRotationWaitsForTheUpstreamsPartners(t *testing.T) {
@@ -300,7 +300,7 @@ func TestJWTRotationWaitsForTheUpstreamsPartners(t *testing.T) {
 
 func TestSiteAcknowledgesAJWTKeyAfterItsOwnConsumers(t *testing.T) {
 	s := newSite(t)
-	s.withHolders().Settings = holders.Settings{OIDCIssuer: "issuer", OIDCFetchTime: 10 * time.Second}
+	s.withHolders().Settings = rollout.Settings{OIDCIssuer: "issuer", OIDCFetchTime: 10 * time.Second}
 	s.publish()
 	_, key := servertest.NewKey(t)
 	next := *s.loop.latest

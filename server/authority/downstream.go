@@ -23,7 +23,7 @@ import (
 	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/authority/crosscert"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/authn"
 	"countersign.io/countersign/server/calls/rpc"
 )
@@ -77,12 +77,12 @@ func (d *downstreams) setReport(id string, b clusterBelow) {
 }
 
 // parties lists the clusters below that this member knows of.
-func (d *downstreams) parties(authorities []string) []usage.Party {
+func (d *downstreams) parties(authorities []string) []livesvids.Party {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	out := make([]usage.Party, 0, len(d.reports))
+	out := make([]livesvids.Party, 0, len(d.reports))
 	for id, b := range d.reports {
-		p := usage.Party{
+		p := livesvids.Party{
 			ID: id, Connected: d.streams[id] > 0 && !b.ended, Seen: b.at, Sequence: b.sequence,
 			ReportsUse: b.reportsUse,
 		}
@@ -297,10 +297,10 @@ func (s *Service) receiveKeys(stream grpc.BidiStreamingServer[downstreamv1.Keys,
 		if err != nil {
 			return err
 		}
-		if len(msg.GetUses()) > usage.MaxUses {
+		if len(msg.GetUses()) > livesvids.MaxUses {
 			return fmt.Errorf("%w: the downstream cluster reports too many authorities in use (%d, the limit is %d). "+
 				"The number falls as the certificates from its earlier CA rotations expire",
-				identity.ErrInvalid, len(msg.GetUses()), usage.MaxUses)
+				identity.ErrInvalid, len(msg.GetUses()), livesvids.MaxUses)
 		}
 		s.downstreams.setReport(id, clusterBelow{
 			at: s.cfg.Now(), sequence: msg.GetAckedSequence(), reportsUse: msg.GetTells(), uses: msg.GetUses(),

@@ -6,7 +6,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
@@ -17,17 +17,17 @@ import (
 const allowRootGuide = "docs/operate/upstream-changes.md#return-to-an-earlier-root"
 
 // stillTrusted reports the stolen authorities whose root's key stays in the chain of next, which may be nil.
-func (s *Service) stillTrusted(next *identity.Authority) (all []holders.Status) {
+func (s *Service) stillTrusted(next *identity.Authority) (all []rollout.Status) {
 	if next == nil {
 		return nil
 	}
 	for _, a := range s.bans().StillTrusted(next) {
-		all = append(all, holders.Status{
-			Holder: holders.Holder{Kind: holders.Earlier, Name: a.ID}, State: holders.NotYet, FollowUp: true,
+		all = append(all, rollout.Status{
+			Holder: rollout.Holder{Kind: rollout.Earlier, Name: a.ID}, State: rollout.NotYet, FollowUp: true,
 			Why: "the key of this stolen authority's root (CA pin " + pinOf(a.Anchor()) + ") is still trusted, " +
 				"because the new root cross-signs it. Programs that verify SVIDs themselves accept the stolen " +
 				"authority until " + a.NotAfter.UTC().Format(time.RFC3339) + ", and anything else that this key signs",
-			Todo: holders.LeaveCrossSigner,
+			Todo: rollout.LeaveCrossSigner,
 		})
 	}
 	return all

@@ -16,9 +16,9 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/audit/nodenames"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/authority/presence"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/rollout"
 )
 
 // A gate guards an authority's next state. A key does not sign before every party that must trust it has it, and stays
@@ -75,7 +75,7 @@ func (g *gate) waitMember(name, because string, args ...any) {
 }
 
 // waitAgent waits for an agent's acknowledgement. A new stream has none yet, and an older one may be gone already.
-func (g *gate) waitAgent(p usage.Party, name, because string, args ...any) {
+func (g *gate) waitAgent(p livesvids.Party, name, because string, args ...any) {
 	g.wait(time.Time{}, name, because, args...)
 	g.waiting[len(g.waiting)-1].moves = !p.Connected || p.Sequence == 0
 }
@@ -144,7 +144,7 @@ func (g *gate) toWire() *adminv1.Gate {
 
 // bundleGate waits for the parties that lack the bundle with this sequence. For a disconnected agent, it is enough to
 // hold the root that a renewal keeps.
-func (s *Gates) bundleGate(c presence.Result, sequence uint64, root holders.KeptRoot, now time.Time) gate {
+func (s *Gates) bundleGate(c presence.Result, sequence uint64, root rollout.KeptRoot, now time.Time) gate {
 	g := gate{at: now}
 	g.members(c, func(r presence.Report) string {
 		if r.Sequence < sequence {
@@ -156,7 +156,7 @@ func (s *Gates) bundleGate(c presence.Result, sequence uint64, root holders.Kept
 		}
 		return ""
 	})
-	behind := func(p usage.Party) string {
+	behind := func(p livesvids.Party) string {
 		if p.Sequence < sequence {
 			return fmt.Sprintf("the new bundle is not acknowledged yet (has sequence %d, needs %d)",
 				p.Sequence, sequence)
@@ -209,7 +209,7 @@ func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identit
 	g := s.bundleGate(c, a.Sequence, s.cfg.Holders.KeptRoot(a), now).of(r) // settling follows those who count
 	prepared, watched := s.cfg.Clock.EventTime("prepared "+a.ID, a.PreparedAt, now)
 	if _, ok := s.cfg.Holders.Upstream(); ok && a.Kind == identity.AuthorityJWT { // it signs an X.509 authority itself
-		g.upstream(c.Parties[holders.UpstreamParty], a.Sequence, prepared.Add(defaultAckDeadline))
+		g.upstream(c.Parties[rollout.UpstreamParty], a.Sequence, prepared.Add(defaultAckDeadline))
 	}
 	since := s.ackedSince(a, &g, now)
 	if prepared.After(since) {
@@ -218,8 +218,8 @@ func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identit
 	if at := since.Add(s.cfg.Settle); now.Before(at) {
 		g.wait(at, "settling", "workloads need time to load the new bundle")
 	}
-	if fetched := c.Parties[holders.UpstreamParty].Until; !fetched.IsZero() && !r.Compromised {
-		g.after(times.Earlier(fetched, prepared.Add(defaultAckDeadline)), now, holders.UpstreamParty,
+	if fetched := c.Parties[rollout.UpstreamParty].Until; !fetched.IsZero() && !r.Compromised {
+		g.after(times.Earlier(fetched, prepared.Add(defaultAckDeadline)), now, rollout.UpstreamParty,
 			"the upstream cluster's federated trust domains and OIDC consumers need time to fetch the new key")
 	}
 	if why := s.cfg.SPIRELacks(a); why != "" { // no ordinary deadline ends this wait: every call would fail
@@ -251,14 +251,14 @@ func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identit
 
 // upstream waits until the upstream cluster publishes a new JWT key. The wait expires even if the rotation has no
 // deadline, because a downstream cluster must keep working while it is disconnected.
-func (g *gate) upstream(p usage.Party, sequence uint64, until time.Time) {
+func (g *gate) upstream(p livesvids.Party, sequence uint64, until time.Time) {
 	switch {
 	case p.Sequence >= max(1, sequence):
 		g.pass()
 	case p.Connected:
-		g.after(until, g.at, holders.UpstreamParty, "the upstream cluster has not published the new key yet")
+		g.after(until, g.at, rollout.UpstreamParty, "the upstream cluster has not published the new key yet")
 	default:
-		g.after(until, g.at, holders.UpstreamParty,
+		g.after(until, g.at, rollout.UpstreamParty,
 			"the upstream cluster is not connected, and would reject JWT-SVIDs from the new key")
 	}
 }
@@ -291,7 +291,7 @@ func (g *gate) members(c presence.Result, lacks func(presence.Report) string) {
 
 // agentExpired reports whether all SVIDs of an agent must have expired: every member has been running for the longest
 // SVID lifetime, and none has seen the agent in that time.
-func (s *Gates) agentExpired(c presence.Result, rec identity.Agent, p usage.Party, now time.Time) bool {
+func (s *Gates) agentExpired(c presence.Result, rec identity.Agent, p livesvids.Party, now time.Time) bool {
 	last := rec.AttestedAt
 	if p.Seen.After(last) {
 		last = p.Seen
@@ -299,7 +299,7 @@ func (s *Gates) agentExpired(c presence.Result, rec identity.Agent, p usage.Part
 	if c.Oldest.After(last) {
 		last = c.Oldest
 	}
-	return len(c.Failed) == 0 && now.Sub(last) > usage.GoneAfter
+	return len(c.Failed) == 0 && now.Sub(last) > livesvids.GoneAfter
 }
 
 // below are the SPIFFE IDs of the entries that are marked downstream.
@@ -339,7 +339,8 @@ func (s *Gates) useGate(ctx context.Context, a *identity.Authority) gate {
 		return ""
 	})
 	for _, r := range c.Reports {
-		until := times.Earlier(r.Until, last.Add(usage.MaxAhead)) // a clock that was ahead does not make it last longer
+		// a clock that was ahead does not make it last longer
+		until := times.Earlier(r.Until, last.Add(livesvids.MaxAhead))
 		because := "the member signed SVIDs that may still be valid and that no agent tracks, such as JWT-SVIDs, " +
 			"minted SVIDs or ACME certificates"
 		// It may have minted something before Since.
@@ -435,7 +436,7 @@ func (s *Gates) agentUse(g *gate, c presence.Result, rec identity.Agent, longest
 // goneUses waits for evicted agents. Unlike a banned agent's SVIDs, theirs should work until they expire.
 func (s *Gates) goneUses(g *gate, c presence.Result, bound, now time.Time) {
 	for id, p := range c.Parties {
-		if _, ok := s.cfg.State.Agent(id); ok || now.Sub(p.Seen) > usage.GoneAfter {
+		if _, ok := s.cfg.State.Agent(id); ok || now.Sub(p.Seen) > livesvids.GoneAfter {
 			continue
 		}
 		if parsed, err := spiffeid.FromString(id); err != nil || identity.RoleOf(parsed) != identity.RoleAgent {

@@ -12,7 +12,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/identities/push"
 	"countersign.io/countersign/server/servertest"
@@ -80,24 +80,24 @@ func TestAckGate(t *testing.T) {
 		{"gone for a day", func(r *rotor, _ *identity.Authority) {
 			s := r.connect(r.Node("a"))
 			r.push.RemoveSession(s)
-			r.Now = r.Now.Add(usage.GoneAfter + time.Second)
+			r.Now = r.Now.Add(livesvids.GoneAfter + time.Second)
 		}, nil},
 		{"gone for a day, says a member that was not there", func(r *rotor, _ *identity.Authority) {
 			r.Node("a")
-			r.Now = r.Now.Add(usage.GoneAfter + time.Second)
+			r.Now = r.Now.Add(livesvids.GoneAfter + time.Second)
 			r.Other("m2", func(s *memberv1.ReportResponse_Self) {
 				s.StartedAt = timestamppb.New(r.Now.Add(-time.Minute))
 			})
 		}, []string{id("a") + "=is not connected to any member"}},
 		{"gone for a day, and a member cannot be asked", func(r *rotor, _ *identity.Authority) {
 			r.Node("a")
-			r.Now = r.Now.Add(usage.GoneAfter + time.Second)
+			r.Now = r.Now.Add(livesvids.GoneAfter + time.Second)
 			r.Other("m2", nil)
 			delete(r.Others, "m2")
 		}, []string{id("a") + "=is not connected to any member", "m2=cannot get the member's status"}},
 		{"seen by another a moment ago", func(r *rotor, _ *identity.Authority) {
 			a := r.Node("a")
-			r.Now = r.Now.Add(usage.GoneAfter + time.Second)
+			r.Now = r.Now.Add(livesvids.GoneAfter + time.Second)
 			r.Other("m2", nil, &memberv1.ReportResponse_Party{
 				Id: a.ID, SeenAt: timestamppb.New(r.Now.Add(-time.Minute)),
 			})
@@ -437,7 +437,7 @@ func TestUseGate(t *testing.T) {
 			if err := r.ledger.RecordIssued(old.ID, r.Now.Add(20*time.Hour), r.Now); err != nil {
 				r.T.Fatal(err)
 			}
-		}, []string{"m1=no agent tracks"}, 20*time.Hour + usage.MaxAhead},
+		}, []string{"m1=no agent tracks"}, 20*time.Hour + livesvids.MaxAhead},
 		{"a member does not know what it signed", func(r *rotor, _ identity.Authority) {
 			since := timestamppb.New(r.Now.Add(-10 * time.Hour))
 			r.Other("m2", func(s *memberv1.ReportResponse_Self) { s.KnowsSince = since })
@@ -450,7 +450,7 @@ func TestUseGate(t *testing.T) {
 		{"an answer is on its way", func(r *rotor, old identity.Authority) {
 			r.says(r.connect(r.Node("a")))
 			r.ledger.RecordSent(old.ID, r.Now)
-		}, []string{"m1=no agent tracks"}, usage.AnswerTime},
+		}, []string{"m1=no agent tracks"}, livesvids.AnswerTime},
 		{"a cluster below that is away", func(r *rotor, _ identity.Authority) {
 			r.below()
 		}, []string{"spiffe://example.org/below=not connected"}, 0},

@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/authority/presence"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/state"
 )
@@ -32,12 +32,12 @@ type GatesConfig struct {
 	Settle time.Duration
 	// ACME returns the accounts whose clients have valid certificates under an authority, and the members that could
 	// not be asked.
-	ACME func(ctx context.Context, authority string, census time.Time) (uses []usage.AccountUse, silent []string)
+	ACME func(ctx context.Context, authority string, census time.Time) (uses []livesvids.AccountUse, silent []string)
 	// Holders lists those who must get a new key.
-	Holders *holders.List
+	Holders *rollout.List
 }
 
-// Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.
+// Ledger tracks how long the SVIDs that this member signed stay valid. *livesvids.Ledger implements it.
 type Ledger interface {
 	LongestTTL(kind identity.AuthorityKind) time.Duration
 }
@@ -131,7 +131,7 @@ func (s *Gates) lastHeld(a *identity.Authority, g gate) time.Time {
 
 // sequenceGate is open once all parties have the bundle with this sequence number.
 func (s *Gates) sequenceGate(ctx context.Context, sequence uint64, now time.Time) gate {
-	return s.bundleGate(s.cfg.Census.Take(ctx, identity.AuthorityX509, ""), sequence, holders.KeptRoot{}, now)
+	return s.bundleGate(s.cfg.Census.Take(ctx, identity.AuthorityX509, ""), sequence, rollout.KeptRoot{}, now)
 }
 
 // fetchTime returns how long a new key must be published for all who poll, and names the slowest of them.
@@ -141,7 +141,7 @@ func (s *Gates) fetchTime(kind identity.AuthorityKind, newRoot bool) (longest ti
 	}
 	who = "federated trust domains"
 	for _, h := range s.cfg.Holders.Outside(kind) {
-		if h.FetchTime > longest && (newRoot || h.Kind != holders.ACME) {
+		if h.FetchTime > longest && (newRoot || h.Kind != rollout.ACME) {
 			longest, who = h.FetchTime, string(h.Kind)+" "+h.Name
 		}
 	}

@@ -13,14 +13,14 @@ import (
 	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/server/audit/nodenames"
 	"countersign.io/countersign/server/authority/crosscert"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/authority/rootban"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 )
 
-// This file tells operators whom a rotation has reached, from the list in package holders.
+// This file tells operators whom a rotation has reached, from the list in package rollout.
 
 const (
 	// holdersTime bounds the census of a report. The parties of a member that is slower count as unknown.
@@ -31,8 +31,8 @@ const (
 )
 
 // replacement describes the change from old to fresh, which may be nil, as far as the authorities record it.
-func (s *Service) replacement(old, fresh *identity.Authority) *holders.Replacement {
-	r := &holders.Replacement{Old: old, New: fresh, Tainted: !old.TaintedAt.IsZero(), Now: s.cfg.Now()}
+func (s *Service) replacement(old, fresh *identity.Authority) *rollout.Replacement {
+	r := &rollout.Replacement{Old: old, New: fresh, Tainted: !old.TaintedAt.IsZero(), Now: s.cfg.Now()}
 	if fresh != nil {
 		r.Sequence, r.Wait = fresh.Sequence, max(0, fresh.ActivatedAt.Sub(fresh.PreparedAt))
 		r.CrossSigned = len(crosscert.Of(fresh, s.cfg.State.Foreign())) > 0
@@ -72,7 +72,7 @@ func (s *Service) successorOf(old *identity.Authority) *identity.Authority {
 }
 
 // judgeHolders returns the status of every holder.
-func (s *Gates) judgeHolders(ctx context.Context, r *holders.Replacement) []holders.Status {
+func (s *Gates) judgeHolders(ctx context.Context, r *rollout.Replacement) []rollout.Status {
 	ctx, cancel := context.WithTimeout(ctx, holdersTime)
 	defer cancel()
 	parties := s.cfg.Census.Take(ctx, r.Old.Kind, r.Old.ID).Parties
@@ -111,7 +111,7 @@ func (s *Service) holdersOfRotation(ctx context.Context, r *identity.Rotation, d
 
 // spared reports the earlier authorities that a tainted rotation leaves trusted, such as those from renewals below an
 // upstream. Only an emergency rotation ends them, because a taint would also end a root that clients are still leaving.
-func (s *Service) spared(r *identity.Rotation, old *identity.Authority) (all []holders.Status) {
+func (s *Service) spared(r *identity.Rotation, old *identity.Authority) (all []rollout.Status) {
 	if !r.Taint || r.Compromised {
 		return nil
 	}
@@ -120,8 +120,8 @@ func (s *Service) spared(r *identity.Rotation, old *identity.Authority) (all []h
 		if !earlier || a.State != identity.AuthorityRetiring {
 			continue
 		}
-		all = append(all, holders.Status{
-			Holder: holders.Holder{Kind: holders.Earlier, Name: a.ID}, State: holders.NotYet, FollowUp: true,
+		all = append(all, rollout.Status{
+			Holder: rollout.Holder{Kind: rollout.Earlier, Name: a.ID}, State: rollout.NotYet, FollowUp: true,
 			Why: "this rotation does not revoke that authority, so its SVIDs stay valid until they expire",
 		})
 	}
@@ -136,9 +136,9 @@ func (s *Service) spared(r *identity.Rotation, old *identity.Authority) (all []h
 }
 
 // revokedToo reports an authority that an emergency revokes although the operator has not named it.
-func revokedToo(a *identity.Authority) holders.Status {
-	return holders.Status{
-		Holder: holders.Holder{Kind: holders.Earlier, Name: a.ID}, State: holders.NotYet,
+func revokedToo(a *identity.Authority) rollout.Status {
+	return rollout.Status{
+		Holder: rollout.Holder{Kind: rollout.Earlier, Name: a.ID}, State: rollout.NotYet,
 		Why: "the members still hold this authority's key, so the rotation taints and revokes it too",
 	}
 }
@@ -152,8 +152,8 @@ func (s *Service) holdersOfTaint(ctx context.Context, old *identity.Authority, d
 
 // holdersToWire converts a report. With --strict, the commands of every release refuse a change if its dry run lists
 // anything to do. A dry run therefore gives a follow-up as a part of the explanation.
-func (s *Service) holdersToWire(all []holders.Status, dry bool) []*adminv1.TrustHolder {
-	out, names := holders.ToWire(all), nodenames.Among(s.cfg.Gates.cfg.Holders.Agents())
+func (s *Service) holdersToWire(all []rollout.Status, dry bool) []*adminv1.TrustHolder {
+	out, names := rollout.ToWire(all), nodenames.Among(s.cfg.Gates.cfg.Holders.Agents())
 	for i, h := range all {
 		out[i].AgentName = names.Name(h.Name)
 		if dry && h.FollowUp && h.Todo != "" {
@@ -164,12 +164,12 @@ func (s *Service) holdersToWire(all []holders.Status, dry bool) []*adminv1.Trust
 }
 
 // countAgents keeps the names of so many stranded agents, and replaces the other agents by a count for each status.
-func countAgents(all []holders.Status, named int) (out []holders.Status) {
-	var groups []holders.Status
-	counts := map[holders.Status]int{}
+func countAgents(all []rollout.Status, named int) (out []rollout.Status) {
+	var groups []rollout.Status
+	counts := map[rollout.Status]int{}
 	for _, h := range all {
 		switch {
-		case h.Kind != holders.Agent:
+		case h.Kind != rollout.Agent:
 			out = append(out, h)
 		case h.Stranded && named > 0:
 			out, named = append(out, h), named-1
@@ -213,7 +213,7 @@ func (s *Service) examineHolders(ctx context.Context, x *checks.Report) {
 		return a.TaintedAt.IsZero() || !x.Now.Before(a.NotAfter)
 	})
 	slices.SortFunc(tainted, func(a, b identity.Authority) int { return b.TaintedAt.Compare(a.TaintedAt) })
-	reported := map[holders.Holder]bool{}
+	reported := map[rollout.Holder]bool{}
 	for i, old := range tainted {
 		change := s.replacement(&old, s.successorOf(&old))
 		all := s.cfg.Gates.cfg.Holders.Silent(change)
@@ -223,16 +223,16 @@ func (s *Service) examineHolders(ctx context.Context, x *checks.Report) {
 		recent := old.RevokedAt.IsZero() || x.Now.Sub(old.RevokedAt) < strandedWarning
 		for _, h := range all {
 			// Later, an absent agent has probably left since, which another check reports.
-			if !h.Stranded || reported[h.Holder] || (h.Kind == holders.Agent && !recent) {
+			if !h.Stranded || reported[h.Holder] || (h.Kind == rollout.Agent && !recent) {
 				continue
 			}
 			reported[h.Holder] = true
 			severity := checks.Notice
-			if (recent && !h.Presumed) || (h.State == holders.NotYet && !h.KeepsRoot) {
+			if (recent && !h.Presumed) || (h.State == rollout.NotYet && !h.KeepsRoot) {
 				severity = checks.Warning
 			}
 			progress := "the members cannot confirm that it was replaced here"
-			if h.State == holders.NotYet {
+			if h.State == rollout.NotYet {
 				progress = "has not been replaced here yet"
 			}
 			if h.KeepsRoot {
@@ -249,23 +249,23 @@ func (s *Service) examineHolders(ctx context.Context, x *checks.Report) {
 }
 
 // placeOfHolder makes a holder's record the subject of a finding, if it has one.
-func placeOfHolder(h holders.Holder) place.Place {
+func placeOfHolder(h rollout.Holder) place.Place {
 	text := string(h.Kind) + " " + h.Name
 	if h.Group {
 		return place.General(text)
 	}
 	switch h.Kind {
-	case holders.Agent:
+	case rollout.Agent:
 		return place.Agent(h.Name)
-	case holders.Downstream:
+	case rollout.Downstream:
 		return place.Downstream(h.Name)
-	case holders.ACME:
+	case rollout.ACME:
 		return place.ACMEAccount(h.Name)
-	case holders.Partner:
+	case rollout.Partner:
 		return place.Federation(h.Name).Called(text)
-	case holders.Pin:
+	case rollout.Pin:
 		return place.KubeCluster(h.Name).Part("pin of")
-	case holders.Pods:
+	case rollout.Pods:
 		return place.KubeCluster(h.Name).Part("pods of")
 	}
 	return place.General(text)

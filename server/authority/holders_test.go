@@ -14,12 +14,12 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/checks"
 )
 
 // withHolders adds the holders that never report.
-func (r *rotor) withHolders() *holders.List {
+func (r *rotor) withHolders() *rollout.List {
 	l := r.srv.cfg.Gates.cfg.Holders
 	l.Records, l.Accounts, l.PartnerFetchTime = r.State, r.State.ACMEAccounts, func() time.Duration { return 0 }
 	return l
@@ -187,7 +187,7 @@ func TestEndingPinIsNamed(t *testing.T) {
 		x := &checks.Report{Now: r.Now}
 		r.srv.examinePins(x)
 		for _, f := range x.Findings {
-			where += strings.TrimPrefix(f.Where, string(holders.OldPin)+" ")
+			where += strings.TrimPrefix(f.Where, string(rollout.OldPin)+" ")
 		}
 		return where
 	}

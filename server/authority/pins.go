@@ -8,7 +8,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/server/authority/crosscert"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/authority/rootban"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
@@ -28,10 +28,10 @@ func (s *Service) endsPin(old, fresh *identity.Authority) bool {
 
 // pinChanges describes how the pin changes from old to fresh. While fresh is nil, any newer root of a company may be
 // the next one.
-func (s *Service) pinChanges(old, fresh *identity.Authority) (all []holders.Status) {
+func (s *Service) pinChanges(old, fresh *identity.Authority) (all []rollout.Status) {
 	add := func(root []byte, why, when string) {
-		all = append(all, holders.Status{
-			Holder: holders.Holder{Kind: holders.OldPin, Name: pinOf(old.Anchor())}, State: holders.CannotKnow,
+		all = append(all, rollout.Status{
+			Holder: rollout.Holder{Kind: rollout.OldPin, Name: pinOf(old.Anchor())}, State: rollout.CannotKnow,
 			Why: why + " an agent that starts with only this CA pin rejects the members",
 			Todo: when + "set ca_pin to " + pinOf(root) + " in configuration files and machine images, and " +
 				"replace unused join tokens",

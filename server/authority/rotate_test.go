@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/calls/skipmembers"
 	"countersign.io/countersign/server/checks"
@@ -424,7 +424,7 @@ func TestRollback(t *testing.T) {
 			for range 4 {
 				r.says(s)
 				r.led(x509Kind)
-				r.Now = r.Now.Add(usage.AnswerTime)
+				r.Now = r.Now.Add(livesvids.AnswerTime)
 			}
 			if want == identity.RotationRevoke {
 				r.at(x509Kind, identity.RotationDone)
@@ -727,7 +727,7 @@ func TestAckBounds(t *testing.T) {
 	r := newRotor(t)
 	s := r.connect(r.Node("a"))
 	var uses []*nodev1.Ack_Use
-	for i := range usage.MaxUses + 1 {
+	for i := range livesvids.MaxUses + 1 {
 		uses = append(uses, used(fmt.Sprint("authority-", i), 1, time.Time{}))
 	}
 	if err := r.push.HandleAck(s, &nodev1.Ack{Tells: true, Uses: uses}); err == nil ||
@@ -743,7 +743,7 @@ func TestAckBounds(t *testing.T) {
 		t.Error("some of it was taken")
 	}
 	if err := r.push.HandleAck(s, &nodev1.Ack{
-		Tells: true, Uses: uses[:usage.MaxUses], Since: timestamppb.New(r.Now.Add(1000 * time.Hour)),
+		Tells: true, Uses: uses[:livesvids.MaxUses], Since: timestamppb.New(r.Now.Add(1000 * time.Hour)),
 	}); err != nil {
 		t.Error(err)
 	}

@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/calls/skipmembers"
 )
@@ -309,7 +309,7 @@ func (s *Service) reportLateTheft(ctx context.Context, req *adminv1.AuthorityReq
 		// If a rotation was running, its report has this authority already.
 		out.Holders = affected
 		if !slices.ContainsFunc(affected, func(h *adminv1.TrustHolder) bool { return h.Name == earlier[0].ID }) {
-			out.Holders = append(out.Holders, holders.ToWire([]holders.Status{revokedToo(earlier[0])})...)
+			out.Holders = append(out.Holders, rollout.ToWire([]rollout.Status{revokedToo(earlier[0])})...)
 		}
 	} else {
 		out.Holders = s.holdersOfTaint(ctx, a, req.DryRun)

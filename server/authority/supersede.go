@@ -8,7 +8,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/rpc"
 )
 
@@ -91,8 +91,8 @@ func (s *Service) affectedRotation(next *identity.Rotation) []*adminv1.TrustHold
 	if next.Old == running.Old {
 		why = "this taint turns it into an emergency rotation, so that authority is tainted and revoked too"
 	}
-	return holders.ToWire([]holders.Status{{
-		Holder: holders.Holder{Kind: holders.Rotation, Name: running.Old}, State: holders.NotYet, Why: why,
+	return rollout.ToWire([]rollout.Status{{
+		Holder: rollout.Holder{Kind: rollout.Rotation, Name: running.Old}, State: rollout.NotYet, Why: why,
 	}})
 }
 

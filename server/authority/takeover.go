@@ -6,7 +6,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/rpc"
 )
 
@@ -45,8 +45,8 @@ func (s *Service) discardedKey(kind identity.AuthorityKind, dry bool) []*adminv1
 		return nil
 	}
 
-	h := holders.Status{
-		Holder: holders.Holder{Kind: holders.Discarded, Name: a.ID}, State: holders.CannotKnow,
+	h := rollout.Status{
+		Holder: rollout.Holder{Kind: rollout.Discarded, Name: a.ID}, State: rollout.CannotKnow,
 		Why: "this command discards that authority, which the schedule prepared, and replaces it with a new one",
 	}
 	if a.PreparedAt.Before(r.StartedAt) {
@@ -57,7 +57,7 @@ func (s *Service) discardedKey(kind identity.AuthorityKind, dry bool) []*adminv1
 				string(kind) + "`"
 		}
 	}
-	return holders.ToWire([]holders.Status{h})
+	return rollout.ToWire([]rollout.Status{h})
 }
 
 // activateByHand activates a prepared authority for an operator, who then also chooses when the old one is revoked. So

@@ -9,8 +9,8 @@ import (
 
 	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authority/holders"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
@@ -111,7 +111,7 @@ func (s *Service) examineTaintsAbove(x *checks.Report) {
 
 // upstreamParty returns the upstream cluster as a party that must trust a JWT authority of this cluster. Its bundle
 // shows which of our keys it trusts. Only the leader receives that bundle, and the state's copy omits our own keys.
-func (s *Service) upstreamParty(authority string) []usage.Party {
+func (s *Service) upstreamParty(authority string) []livesvids.Party {
 	bundle, connected := s.upstream.lastBundle()
 	_, isJWT := s.findAuthority(identity.AuthorityJWT, authority, "")
 	if !isJWT || authority == "" || bundle == nil {
@@ -119,7 +119,7 @@ func (s *Service) upstreamParty(authority string) []usage.Party {
 	}
 
 	// Read the sequence before the authorities, so that it may be too low but never too high.
-	p := usage.Party{ID: holders.UpstreamParty, Connected: connected, Sequence: s.cfg.State.Bundle().Sequence}
+	p := livesvids.Party{ID: rollout.UpstreamParty, Connected: connected, Sequence: s.cfg.State.Bundle().Sequence}
 	for _, a := range s.cfg.State.Authorities() {
 		if a.Kind != identity.AuthorityJWT || !s.cfg.Now().Before(a.NotAfter) {
 			continue
@@ -134,7 +134,7 @@ func (s *Service) upstreamParty(authority string) []usage.Party {
 	if at := s.upstream.publishedAt(authority); !at.IsZero() && bundle.JWTPublishAhead > 0 {
 		p.Until = at.Add(bundle.JWTPublishAhead)
 	}
-	return []usage.Party{p}
+	return []livesvids.Party{p}
 }
 
 // knownEarlier reports whether a key of the upstream's bundle is not news, because the state has it or because this is

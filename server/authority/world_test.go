@@ -14,9 +14,9 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/authority/presence"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/cluster/clock"
 	"countersign.io/countersign/server/identities/push"
@@ -28,7 +28,7 @@ type rotor struct {
 	*servertest.Member
 	srv    *Service
 	clock  *clock.Service
-	ledger *usage.Ledger
+	ledger *livesvids.Ledger
 	push   *push.Service
 	census *presence.Service
 	ahead  atomic.Int64 // see newWorld
@@ -43,7 +43,7 @@ func (r *rotor) build(edits ...func(*Config)) {
 	r.T.Helper()
 	policy, err := access.New(access.Config{Self: r.Self, State: r.State, Cluster: r.Cluster.View()})
 	r.State.Must(err)
-	r.ledger = usage.NewLedger(usage.Config{
+	r.ledger = livesvids.NewLedger(livesvids.Config{
 		State: r.State, Until: map[string]time.Time{}, X509TTL: time.Hour, JWTTTL: 5 * time.Minute, Now: r.Self.Now,
 	})
 	r.clock = r.newClock()
@@ -55,8 +55,8 @@ func (r *rotor) build(edits ...func(*Config)) {
 		ReadBarrier: r.Cluster.ReadBarrier,
 		Gates: NewGates(GatesConfig{
 			Self: r.Self, State: r.State, Ledger: r.ledger,
-			Holders:    &holders.List{Agents: policy.ActiveAgents, Entries: r.State},
-			ACME:       func(context.Context, string, time.Time) ([]usage.AccountUse, []string) { return nil, nil },
+			Holders:    &rollout.List{Agents: policy.ActiveAgents, Entries: r.State},
+			ACME:       func(context.Context, string, time.Time) ([]livesvids.AccountUse, []string) { return nil, nil },
 			SPIRELacks: func(*identity.Authority) string { return "" },
 		}),
 		Keys: &Keys{
@@ -85,7 +85,7 @@ func (r *rotor) restartCensus(cfg *Config) {
 	r.census, err = presence.New(presence.Config{
 		Self: r.Self, State: r.State, Cluster: r.Cluster.View(), CA: cfg.CA, Clock: r.clock,
 		Ledger: r.ledger, Push: r.push,
-		Open: cfg.Keys.Open, Downstreams: func(id string) []usage.Party { return r.srv.Downstreams(id) },
+		Open: cfg.Keys.Open, Downstreams: func(id string) []livesvids.Party { return r.srv.Downstreams(id) },
 	})
 	r.State.Must(err)
 	cfg.Gates.cfg.Census, cfg.Gates.cfg.Clock = r.census, r.clock

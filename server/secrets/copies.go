@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretcopy"
-	"countersign.io/countersign/server/secrets/copies"
+	"countersign.io/countersign/server/secrets/secretcache"
 )
 
 // judgeCopies returns the state of each copy, to a principal that may read the name. It records its refusals.
@@ -31,7 +31,7 @@ func (s *Service) judgeCopies(ctx context.Context, p Principal, name string,
 	if err != nil {
 		return nil, err
 	}
-	holder := copies.Holder(g.ID, g.Agent)
+	holder := secretcache.Holder(g.ID, g.Agent)
 	if g.Who.Kind == syncKind {
 		holder = g.Who.ID
 	}

@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/server/change/effects"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/secrets/copies"
+	"countersign.io/countersign/server/secrets/secretcache"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -65,7 +65,7 @@ func (f *fixedState) add(name string, life, left time.Duration) {
 func (f *fixedState) service() *Service {
 	self := peers.Self{TrustDomain: spiffeid.RequireTrustDomainFromString(home), Now: f.Latest}
 	return New(Config{
-		Self: self, State: f, Clock: f, Copies: copies.New(copies.Config{Self: self, Cluster: alone{}}),
+		Self: self, State: f, Clock: f, Copies: secretcache.New(secretcache.Config{Self: self, Cluster: alone{}}),
 		Planner: effects.New(effects.Config{Self: self, State: withoutPolicies{}}),
 	})
 }

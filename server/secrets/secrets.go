@@ -23,7 +23,7 @@ import (
 	"countersign.io/countersign/server/change/effects"
 	"countersign.io/countersign/server/change/write"
 	"countersign.io/countersign/server/mesh/intentions"
-	"countersign.io/countersign/server/secrets/copies"
+	"countersign.io/countersign/server/secrets/secretcache"
 )
 
 // Config is what a Service needs.
@@ -39,7 +39,7 @@ type Config struct {
 	Planner  *effects.Planner
 	Writes   *write.Path
 	Logs     *logsearch.Logs
-	Copies   *copies.Service
+	Copies   *secretcache.Service
 	Envelope secret.Envelope
 	// ProveForVault is that of issuance.Service. Only VaultPrincipal needs it.
 	ProveForVault func(context.Context, string, vaultlogin.Settings) (vaultlogin.Proof, time.Time, error)

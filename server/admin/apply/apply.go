@@ -23,8 +23,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/admin/adminapi"
 	"countersign.io/countersign/server/admin/login"
-	"countersign.io/countersign/server/admin/operator"
 	"countersign.io/countersign/server/admin/scopes"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/rpc"
@@ -53,7 +53,7 @@ type Config struct {
 	ReadBarrier func(context.Context) error
 	Planner     *effects.Planner
 	Access      *access.Service
-	Operator    *operator.Service
+	Operator    *adminapi.Service
 	Partners    *federations.Service
 	Providers   *providers.Service
 	Scopes      *scopes.Service
@@ -66,7 +66,7 @@ type Config struct {
 type State interface {
 	access.State
 	acmeaccounts.Store
-	operator.State
+	adminapi.State
 	federations.State
 	login.Store
 	providers.Store

@@ -2,7 +2,7 @@ package apply
 
 import (
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/admin/operator"
+	"countersign.io/countersign/server/admin/adminapi"
 	"countersign.io/countersign/server/change/effects"
 	"countersign.io/countersign/server/change/view"
 	"countersign.io/countersign/server/identities/federations"
@@ -14,7 +14,7 @@ import (
 type future struct {
 	view      *view.View
 	access    *access.Service
-	operator  operator.Planned
+	operator  adminapi.Planned
 	partners  federations.Planned
 	providers *providers.Service
 	planner   *effects.Planner

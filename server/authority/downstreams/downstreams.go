@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/state"
 )
@@ -30,13 +30,13 @@ type Config struct {
 	State   State
 	Cluster peers.Asked
 	Ready   func() error
-	// Downstreams is that of holders.List.
+	// Downstreams is that of rollout.List.
 	Downstreams func(now time.Time) (ids []string, expired bool)
 
 	// Connect is that of upstream.Countersign; nil: this cluster is no site, and needs none of the rest.
 	Connect    func(context.Context, func(grpc.ClientConnInterface) error) error `part:"optional"`
 	AdminRoles map[spiffeid.ID]identity.AdminRole
-	Enforcers  func(ctx context.Context, revision uint64) usage.Enforcers // that of intentions.Service
+	Enforcers  func(ctx context.Context, revision uint64) livesvids.Enforcers // that of intentions.Service
 	Record     func(context.Context, ...audit.Event) error
 }
 

@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/identity/revocation"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/store"
@@ -76,8 +76,8 @@ func nested(t *testing.T, siteLevel uint32) (upstream, site *cluster, conn *grpc
 	site = newCluster(t, "site", siteLevel, Config{
 		Connect:    func(_ context.Context, use func(grpc.ClientConnInterface) error) error { return use(conn) },
 		AdminRoles: map[spiffeid.ID]identity.AdminRole{boss: identity.AdminSecurity},
-		Enforcers: func(context.Context, uint64) usage.Enforcers {
-			return usage.Enforcers{Agents: 3, Proxies: 1, BehindCount: 1}
+		Enforcers: func(context.Context, uint64) livesvids.Enforcers {
+			return livesvids.Enforcers{Agents: 3, Proxies: 1, BehindCount: 1}
 		},
 		Record: func(_ context.Context, events ...audit.Event) error {
 			recorded.Add(int64(len(events)))

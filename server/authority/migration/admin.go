@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/times"
-	agentuse "countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 )
 
 const (
@@ -260,7 +260,7 @@ func (s *Service) abortWaits(ctx context.Context) (waits []string, err error) {
 		waits = append(waits, fmt.Sprintf("ACME clients have valid certificates, such as those of account %s (move "+
 			"them back, then use \"countersign acme account delete NAME\")", slices.Min(accounts)))
 	}
-	if until.Sub(now) > agentuse.AnswerTime { // a ledger also counts an SVID for an agent, but only for this long
+	if until.Sub(now) > livesvids.AnswerTime { // a ledger also counts an SVID for an agent, but only for this long
 		waits = append(waits, "SVIDs of sidecars, pod certificates, x509 mint or logins may be valid until "+
 			until.UTC().Format(time.RFC3339)+" (move those pods back to SPIRE, and wait)")
 	}

@@ -23,8 +23,8 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/authority/presence"
-	agentuse "countersign.io/countersign/server/authority/usage"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/state"
 )
@@ -51,7 +51,7 @@ type Config struct {
 	Census func(ctx context.Context, kind identity.AuthorityKind, authority string) presence.Result
 	// ACME returns the accounts whose clients hold valid certificates under an authority, and the members that did not
 	// answer, or have started since the census.
-	ACME func(ctx context.Context, authority string, census time.Time) ([]agentuse.AccountUse, []string)
+	ACME func(ctx context.Context, authority string, census time.Time) ([]livesvids.AccountUse, []string)
 }
 
 // Service serves the Migrations API, and runs the leader's loop.

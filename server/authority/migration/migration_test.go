@@ -20,8 +20,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/internal/testing/spiretest"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/authority/presence"
-	agentuse "countersign.io/countersign/server/authority/usage"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
 )
@@ -35,7 +35,7 @@ type world struct {
 	agents []identity.Agent
 	// what the members answer about the X.509 authorities
 	answers  presence.Result
-	accounts []agentuse.AccountUse
+	accounts []livesvids.AccountUse
 	silent   []string
 }
 
@@ -52,7 +52,7 @@ func (w *world) newLeader() {
 		KnownTime: func(context.Context) (time.Time, error) { return w.Now, nil },
 		Agents:    func() []identity.Agent { return w.agents },
 		Census:    func(context.Context, identity.AuthorityKind, string) presence.Result { return w.answers },
-		ACME: func(context.Context, string, time.Time) ([]agentuse.AccountUse, []string) {
+		ACME: func(context.Context, string, time.Time) ([]livesvids.AccountUse, []string) {
 			return w.accounts, w.silent
 		},
 	})}
@@ -196,7 +196,7 @@ func TestStart(t *testing.T) {
 	if got := w.findings(); !strings.HasPrefix(got, "notice: a migration is under way") {
 		t.Error(got)
 	}
-	w.answers.Parties = map[string]agentuse.Party{
+	w.answers.Parties = map[string]livesvids.Party{
 		"current": {Connected: true, Version: w.Self.Version, Sequence: sequence + 1},
 		"older":   {Connected: true, Version: "0.1"},
 		"slow":    {Connected: true, Version: w.Self.Version, Sequence: sequence},
@@ -572,7 +572,7 @@ func TestAbortWaitsForOtherClients(t *testing.T) {
 	}{
 		{until, func() { w.answers.Reports = []presence.Report{{}, {Until: later}} }},
 		{until, func() { w.answers.Reports = []presence.Report{{Since: later.Add(-identity.MaxX509TTL)}} }},
-		{"account shop", func() { w.accounts = []agentuse.AccountUse{{Account: "shop"}} }},
+		{"account shop", func() { w.accounts = []livesvids.AccountUse{{Account: "shop"}} }},
 		{"member m2", func() { w.answers.Failed = map[string]error{"m2": identity.ErrUnavailable} }},
 		{"member m3", func() { w.silent = []string{"m3"} }},
 	} {
@@ -582,7 +582,7 @@ func TestAbortWaitsForOtherClients(t *testing.T) {
 		w.answers, w.accounts, w.silent = presence.Result{}, nil, nil
 	}
 	// Neither an expired SVID counts, nor the one that an agent got just before its eviction.
-	w.answers.Reports = []presence.Report{{Until: w.Now.Add(-time.Second)}, {Until: w.Now.Add(agentuse.AnswerTime)}}
+	w.answers.Reports = []presence.Report{{Until: w.Now.Add(-time.Second)}, {Until: w.Now.Add(livesvids.AnswerTime)}}
 	w.State.Must(abort())
 	w.trusts()
 }

@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/audit/nodenames"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 )
 
 // A node that disappears does not deregister, so its agent's record would stay for ever. The leader therefore records
@@ -73,7 +73,7 @@ func (s *Service) checkAttendance(ctx context.Context, forget bool) (all bool, e
 	var seen []string
 	for id, p := range c.Parties {
 		a, ok := s.cfg.State.Agent(id)
-		if !ok || a.Banned || !p.Connected && now.Sub(p.Seen) > usage.GoneAfter {
+		if !ok || a.Banned || !p.Connected && now.Sub(p.Seen) > livesvids.GoneAfter {
 			continue
 		}
 		if now.Sub(times.Later(a.AttestedAt, a.SeenAt)) > s.cfg.ForgetAfter/seenAnew {
@@ -100,11 +100,11 @@ func (s *Service) checkAttendance(ctx context.Context, forget bool) (all bool, e
 	return true, s.forgetAbsent(ctx, now, now.Add(-s.cfg.ForgetAfter-unwritten))
 }
 
-// forgetInstances forgets the cloud instances that no member has seen for usage.GoneAfter. Those come and go by the
+// forgetInstances forgets the cloud instances that no member has seen for livesvids.GoneAfter. Those come and go by the
 // thousand, and one that was only stopped attests again by itself. All their SVIDs have expired by then, so no rotation
 // needs their records.
 func (s *Service) forgetInstances(ctx context.Context, c Result, now time.Time) error {
-	before := now.Add(-usage.GoneAfter)
+	before := now.Add(-livesvids.GoneAfter)
 	if !c.Oldest.Before(before) { // a member does not know whom it saw before it started
 		return nil
 	}

@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/internal/text/shellword"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
@@ -23,7 +23,7 @@ const maxNamedCopies = 10
 // processes have, and holds what any of them holds.
 func (c *Result) combine() {
 	type process struct{ id, instance string }
-	processes := map[process]usage.Party{}
+	processes := map[process]livesvids.Party{}
 	for _, r := range c.Reports {
 		for _, p := range r.Parties {
 			key := process{p.ID, p.Instance}
@@ -58,7 +58,7 @@ func (c *Result) combine() {
 	}
 }
 
-func machineOf(p usage.Party) string {
+func machineOf(p livesvids.Party) string {
 	return cmp.Or(p.Hostname, "a machine") + " at " + cmp.Or(p.Address, "an unknown address")
 }
 

@@ -5,32 +5,33 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/checks"
 )
 
 func TestClonesCountSeparately(t *testing.T) {
-	process := func(instance string, sequence uint64) usage.Party {
-		return usage.Party{
+	process := func(instance string, sequence uint64) livesvids.Party {
+		return livesvids.Party{
 			ID: "a", Connected: true, Instance: instance, Hostname: "vm-" + instance, Sequence: sequence, SVIDs: 1,
 		}
 	}
 	for name, c := range map[string]struct {
-		parties  []usage.Party
+		parties  []livesvids.Party
 		sequence uint64
 		svids    uint32
 		named    string
 	}{
-		"it has moved":    {[]usage.Party{process("x", 4), process("x", 5)}, 5, 1, ""},
-		"it has left one": {[]usage.Party{{ID: "a"}, process("x", 5)}, 5, 1, ""},
-		"an older member": {[]usage.Party{process("", 4), process("x", 5)}, 5, 1, ""},
+		"it has moved":    {[]livesvids.Party{process("x", 4), process("x", 5)}, 5, 1, ""},
+		"it has left one": {[]livesvids.Party{{ID: "a"}, process("x", 5)}, 5, 1, ""},
+		"an older member": {[]livesvids.Party{process("", 4), process("x", 5)}, 5, 1, ""},
 		"clones": {
-			[]usage.Party{process("x", 3), process("y", 4), {ID: "a"}, process("x", 5), process("z", 5)}, 4, 3, "vm-y",
+			[]livesvids.Party{process("x", 3), process("y", 4), {ID: "a"}, process("x", 5), process("z", 5)}, 4, 3,
+			"vm-y",
 		},
 	} {
-		census := Result{Parties: map[string]usage.Party{}}
+		census := Result{Parties: map[string]livesvids.Party{}}
 		for _, p := range c.parties {
-			census.Reports = append(census.Reports, Report{Parties: []usage.Party{p}})
+			census.Reports = append(census.Reports, Report{Parties: []livesvids.Party{p}})
 		}
 		census.combine()
 		if p := census.Parties["a"]; p.Sequence != c.sequence || p.SVIDs != c.svids {

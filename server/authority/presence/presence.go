@@ -24,7 +24,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/idle"
 	"countersign.io/countersign/internal/times"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/calls/skipmembers"
@@ -44,7 +44,7 @@ type Config struct {
 	Ledger  Ledger
 	Push    Push
 	// Downstreams lists the downstream clusters that this member knows, with their use of the authority.
-	Downstreams func(authority string) []usage.Party
+	Downstreams func(authority string) []livesvids.Party
 	// Open opens an authority's key.
 	Open func(identity.Authority) (crypto.Signer, error)
 	// ForgetAfter is how long an agent may be absent; 0: for ever. It must be the same on every member, and at least
@@ -88,7 +88,7 @@ type Access interface {
 	ActiveAgents() []identity.Agent
 }
 
-// Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.
+// Ledger tracks how long the SVIDs that this member signed stay valid. *livesvids.Ledger implements it.
 type Ledger interface {
 	KnownSince() time.Time
 	LiveUntil(authority string) time.Time
@@ -97,7 +97,7 @@ type Ledger interface {
 
 // Push knows the agents that are connected to this member. *push.Service implements it.
 type Push interface {
-	Parties(authority string, longest time.Duration, now time.Time) []usage.Party
+	Parties(authority string, longest time.Duration, now time.Time) []livesvids.Party
 }
 
 // Service takes censuses and serves Report of the Member API.
@@ -138,7 +138,7 @@ type Report struct {
 	Until     time.Time
 	Longest   time.Duration
 	NoKey     string // why it could not sign with the prepared authority
-	Parties   []usage.Party
+	Parties   []livesvids.Party
 }
 
 // OwnReport returns this member's report.
@@ -266,7 +266,7 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 				identity.ErrExhausted, maxParties)
 		}
 		for _, p := range msg.Parties {
-			r.Parties = append(r.Parties, usage.Party{
+			r.Parties = append(r.Parties, livesvids.Party{
 				ID: p.GetId(), Connected: p.GetConnected(), Seen: toLocalTime(p.GetSeenAt(), off),
 				Sequence:   p.GetBundleSequence(),
 				ReportsUse: p.GetTells(), SVIDs: p.GetSvids(), Until: api.TimeFromWire(p.GetUntil()),
@@ -293,7 +293,7 @@ func toLocalTime(t *timestamppb.Timestamp, off time.Duration) time.Time {
 type Result struct {
 	Reports []Report
 	Failed  map[string]error // members that could not be asked
-	Parties map[string]usage.Party
+	Parties map[string]livesvids.Party
 	Oldest  time.Time // since when all members that answered have been running
 	// LongestACME bounds the lifetimes of the certificates that present ACME clients can hold. It limits what members
 	// report, and stands for what a lost member has signed. It is zero for JWT authorities.
@@ -304,7 +304,7 @@ type Result struct {
 
 // Take asks all members in parallel about an authority of the kind. authority may be empty.
 func (s *Service) Take(ctx context.Context, kind identity.AuthorityKind, authority string) Result {
-	c := Result{Failed: map[string]error{}, Parties: map[string]usage.Party{}}
+	c := Result{Failed: map[string]error{}, Parties: map[string]livesvids.Party{}}
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	for _, m := range s.allMembers() {

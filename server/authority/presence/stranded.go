@@ -7,7 +7,7 @@ import (
 
 	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/identity/revocation"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
@@ -36,7 +36,7 @@ func (s *Service) agentsAhead(ctx context.Context, c Result) []string {
 	return slices.Sorted(slices.Values(find()))
 }
 
-func isAhead(p usage.Party, sequence uint64, mark revocation.Mark) bool {
+func isAhead(p livesvids.Party, sequence uint64, mark revocation.Mark) bool {
 	return p.Connected && (p.ClaimedSequence > sequence || revocation.Mark(p.ClaimedMark) > mark)
 }
 

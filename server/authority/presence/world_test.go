@@ -7,7 +7,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/cluster/clock"
 	"countersign.io/countersign/server/servertest"
 )
@@ -27,9 +27,9 @@ func newRotor(t *testing.T, edit func(*Config)) *rotor {
 		Clock: clock.New(clock.Config{
 			Self: r.Self, Cluster: r.Cluster.View(), Source: clock.Source{Uptime: r.Uptime},
 		}),
-		Ledger:       usage.NewLedger(usage.Config{State: r.State, Now: r.Self.Now}),
+		Ledger:       livesvids.NewLedger(livesvids.Config{State: r.State, Now: r.Self.Now}),
 		BeforeForget: func(context.Context, []*identity.Agent) error { return nil },
-		Downstreams:  func(string) []usage.Party { return nil },
+		Downstreams:  func(string) []livesvids.Party { return nil },
 	}
 	edit(&cfg)
 	r.srv, err = New(cfg)
@@ -37,4 +37,4 @@ func newRotor(t *testing.T, edit func(*Config)) *rotor {
 	return r
 }
 
-func (*rotor) Parties(string, time.Duration, time.Time) []usage.Party { return nil }
+func (*rotor) Parties(string, time.Duration, time.Time) []livesvids.Party { return nil }

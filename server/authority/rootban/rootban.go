@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/state"
 )
 
@@ -52,7 +52,7 @@ func Read(st state.Reader, own *distrust.List, now time.Time) *View {
 		}
 	}
 
-	if holders.HasUpstreamCluster(foreign, v.Authorities) {
+	if rollout.HasUpstreamCluster(foreign, v.Authorities) {
 		v.RevokedAbove = new(distrust.List)
 		v.RevokedAbove.Add(own.Hashes()...)
 		v.RevokedAbove.Add(v.Upstream.RevokedKeys...)

@@ -7,7 +7,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// insightCalls holds the rows of package insight. Each admin's call reveals what several others do, so its role must
+// insightCalls holds the rows of package search. Each admin's call reveals what several others do, so its role must
 // include theirs. They answer without a leader, because that is when operators look.
 var insightCalls = map[string]Row{
 	// The text is not recorded: people paste all sorts of things into a search box.

@@ -8,7 +8,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/calls/authn"
-	"countersign.io/countersign/server/change/gather"
+	"countersign.io/countersign/server/change/aggregate"
 )
 
 func (p *plan) banAgent(a *identity.Agent) {
@@ -76,7 +76,7 @@ func (p *plan) loseAgent(a *identity.Agent, lasting bool) {
 		p.lose("the agent's workloads get no new SVIDs until it is admitted again")
 		return
 	}
-	if c := p.count(gather.Query{Agent: a.ID}); len(c.ConnectedTo) > 0 {
+	if c := p.count(aggregate.Query{Agent: a.ID}); len(c.ConnectedTo) > 0 {
 		p.lose("the agent is connected to %s and serves %s, which will get no new SVIDs until it is admitted again",
 			Some(c.ConnectedTo), prose.Count(c.Served, "workload", "workloads"))
 	} else if len(c.Silent) > 0 {

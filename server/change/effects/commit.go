@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/calls/authn/scope"
 	"countersign.io/countersign/server/calls/rpc"
-	"countersign.io/countersign/server/change/gather"
+	"countersign.io/countersign/server/change/aggregate"
 	"countersign.io/countersign/server/change/view"
 	"countersign.io/countersign/store/orphaned"
 	"countersign.io/countersign/store/txn"
@@ -58,7 +58,7 @@ func (p *Planner) planFor(ctx context.Context, v *view.View, detailed bool) *pla
 	scopes, _ := scope.From(ctx)
 	return &plan{
 		Planner: p, view: v, now: p.cfg.Now(), caller: callerOf(ctx), scopes: scopes, detailed: detailed,
-		count: func(q gather.Query) gather.Counts { return p.cfg.Count(ctx, q) },
+		count: func(q aggregate.Query) aggregate.Counts { return p.cfg.Count(ctx, q) },
 		call:  func() context.Context { return ctx },
 	}
 }

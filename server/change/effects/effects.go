@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/calls/authn/scope"
 	"countersign.io/countersign/server/calls/peers"
-	"countersign.io/countersign/server/change/gather"
+	"countersign.io/countersign/server/change/aggregate"
 	"countersign.io/countersign/server/change/view"
 	"countersign.io/countersign/store/idindex"
 	"countersign.io/countersign/store/overlap"
@@ -37,7 +37,7 @@ type Config struct {
 	peers.Self
 	State State
 	// Count counts running workloads at all members.
-	Count func(context.Context, gather.Query) gather.Counts
+	Count func(context.Context, aggregate.Query) aggregate.Counts
 	// InUse says what workloads use, and would lose by the changes of a view. It returns nil if they take nothing away.
 	InUse func(context.Context, *view.View) *adminv1.InUse
 	// Federation returns the parts of an entry's federates_with that have no effect.
@@ -130,7 +130,7 @@ type plan struct {
 
 	// count asks all members. A change that is being made calls it only for a warning, so that a dead member delays
 	// no ban and no deletion.
-	count  func(gather.Query) gather.Counts
+	count  func(aggregate.Query) aggregate.Counts
 	dryRun bool // of a single change
 
 	call         func() context.Context // returns that of the call; nil in a check, which deletes nothing

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/server/change/gather"
+	"countersign.io/countersign/server/change/aggregate"
 	"countersign.io/countersign/store/txn"
 )
 
@@ -102,11 +102,11 @@ func (p *plan) describeEntry(e *identity.Entry) {
 	switch rest := identity.WithoutFacts(e.Selectors); {
 	case !p.dryRun:
 	case len(rest) < len(e.Selectors):
-		c := p.count(gather.Query{Selectors: rest})
+		c := p.count(aggregate.Query{Selectors: rest})
 		p.gain("%s these selectors, not counting labels and owners: %s%s",
 			workloadsHave(c.Matches), api.SelectorsToWire(rest), c.Gap())
 	default:
-		c := p.count(gather.Query{Selectors: rest})
+		c := p.count(aggregate.Query{Selectors: rest})
 		p.gain("%s these selectors%s", workloadsHave(c.Matches), c.Gap())
 	}
 	p.describeRights(&identity.Entry{}, e)
@@ -236,10 +236,10 @@ func (p *plan) moveEntry(old, e *identity.Entry) {
 	if !p.detailed {
 		return
 	}
-	var c gather.Counts
+	var c aggregate.Counts
 	moves := len(dropped)+len(added) > 0 || toPods || old.SPIFFEID != e.SPIFFEID
 	if moves && !p.whole {
-		c = p.count(gather.Query{Entry: old.ID, Selectors: identity.WithoutFacts(e.Selectors)})
+		c = p.count(aggregate.Query{Entry: old.ID, Selectors: identity.WithoutFacts(e.Selectors)})
 	}
 	if len(dropped) > 0 || toPods || old.SPIFFEID != e.SPIFFEID {
 		p.gain("workloads with %s get %s", api.SelectorsToWire(e.Selectors), e.SPIFFEID)
@@ -324,7 +324,7 @@ func (p *plan) followsAgent(dropped, added []identity.Selector) bool {
 func (p *plan) deleteEntry(old *identity.Entry) {
 	p.lose("workloads with %s no longer get %s from this entry", api.SelectorsToWire(old.Selectors), old.SPIFFEID)
 	if p.dryRun {
-		if c := p.count(gather.Query{Entry: old.ID}); c.Holders == 0 {
+		if c := p.count(aggregate.Query{Entry: old.ID}); c.Holders == 0 {
 			p.lose("no running workload has an SVID from this entry%s", c.Gap())
 		} else {
 			p.lose("%s an SVID from this entry, which is withdrawn at once unless another entry gives the same ID%s",

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/calls/peers"
-	"countersign.io/countersign/server/change/gather"
+	"countersign.io/countersign/server/change/aggregate"
 	"countersign.io/countersign/server/change/view"
 	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
@@ -95,7 +95,7 @@ func (s withSecrets) SecretNames(prefix, _ string, _ int) (page []string, _ stri
 	return page, "", nil
 }
 
-func noWorkloads(context.Context, gather.Query) gather.Counts { return gather.Counts{} }
+func noWorkloads(context.Context, aggregate.Query) aggregate.Counts { return aggregate.Counts{} }
 
 func newWorld(t *testing.T, level uint32, stored ...string) *world {
 	td := spiffeid.RequireTrustDomainFromString("example.org")

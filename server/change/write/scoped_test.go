@@ -18,8 +18,8 @@ import (
 	"countersign.io/countersign/server/calls/authn"
 	"countersign.io/countersign/server/calls/authn/scope"
 	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/change/aggregate"
 	"countersign.io/countersign/server/change/effects"
-	"countersign.io/countersign/server/change/gather"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/orphaned"
 	"countersign.io/countersign/store/storetest"
@@ -243,7 +243,7 @@ func TestJudgingNeedsTheRightToMakeTheChange(t *testing.T) {
 	noWarnings := func(*identity.Entry) []string { return nil }
 	cfg := effects.Config{
 		State: w, Federation: noWarnings, Providers: noWarnings, Leases: w.Leases,
-		Count: func(context.Context, gather.Query) gather.Counts { return gather.Counts{} },
+		Count: func(context.Context, aggregate.Query) aggregate.Counts { return aggregate.Counts{} },
 	}
 	cfg.Now, cfg.TrustDomain = w.path.cfg.Now, w.path.cfg.TrustDomain
 	w.path.cfg.Planner = func() *effects.Planner { return effects.New(cfg) }

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/cluster/clock"
@@ -36,7 +36,7 @@ func newRotor(t *testing.T) *rotor {
 // Only a removed member knew what it signed, so the leader must count that as unknown.
 func TestForgottenMemberLeavesUnknownSVIDs(t *testing.T) {
 	r := newRotor(t)
-	ledger := usage.NewLedger(usage.Config{Until: map[string]time.Time{}})
+	ledger := livesvids.NewLedger(livesvids.Config{Until: map[string]time.Time{}})
 	r.srv.cfg.Ledger = ledger
 	r.State.Must(r.srv.forgetMember(t.Context(), "m9"))
 	if since := ledger.KnownSince(); !since.Equal(r.Now) {

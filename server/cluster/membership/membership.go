@@ -88,7 +88,7 @@ type Access interface {
 	ListedMember(c rpc.Caller) (string, error)
 }
 
-// Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.
+// Ledger tracks how long the SVIDs that this member signed stay valid. *livesvids.Ledger implements it.
 type Ledger interface {
 	// MarkUnknown must return nil only once the mark is durable.
 	MarkUnknown(now time.Time) error

@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/authn"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/rpc"
@@ -40,7 +40,7 @@ type Config struct {
 	Audit      rpc.Audit
 	Access     *access.Service
 	Issuer     *issuance.Service
-	Ledger     *usage.Ledger
+	Ledger     *livesvids.Ledger
 	Writes     *write.Path
 	Seal, Open func(text, ad []byte) ([]byte, error)
 	// Chain is authority.Service.AccountWarnings.

@@ -15,14 +15,14 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 )
 
-// Each member remembers the certificates that it has signed (usage.Holding, journal.go). A client may renew at any
+// Each member remembers the certificates that it has signed (livesvids.Holding, journal.go). A client may renew at any
 // member, so only all members together know what is in use.
 
 const (
@@ -49,8 +49,8 @@ func (s *Service) Holdings(req *memberv1.HoldingsRequest,
 // survey is what all members know of the certificates that present clients have not replaced.
 type survey struct {
 	now       time.Time
-	byAccount map[string][]usage.Holding
-	all       []usage.Holding      // also the replaced ones, and those of removed clients
+	byAccount map[string][]livesvids.Holding
+	all       []livesvids.Holding  // also the replaced ones, and those of removed clients
 	silent    []string             // members that did not answer, each with the reason
 	started   map[string]time.Time // by member, whose earlier holdings may be incomplete
 	since     time.Time            // from when all members that answered remember their certificates
@@ -58,9 +58,9 @@ type survey struct {
 }
 
 func (s *Service) survey(ctx context.Context, account string) survey {
-	out := survey{now: s.cfg.Now(), byAccount: map[string][]usage.Holding{}, started: map[string]time.Time{}}
+	out := survey{now: s.cfg.Now(), byAccount: map[string][]livesvids.Holding{}, started: map[string]time.Time{}}
 	out.store = s.cfg.Store
-	var all []usage.Holding
+	var all []livesvids.Holding
 	req := &memberv1.HoldingsRequest{Account: account}
 	out.silent = peers.Question[memberv1.HoldingsRequest, memberv1.HoldingsResponse]{
 		Method: memberv1.ACMEPeers_Holdings_FullMethodName, Handler: s.Holdings, Limit: surveyLimit,
@@ -72,8 +72,8 @@ func (s *Service) survey(ctx context.Context, account string) survey {
 			}
 		}
 		for _, w := range part.Holdings {
-			h := usage.Holding{
-				Holder: usage.Holder{Account: w.Account, Client: w.Client}, FirstName: w.FirstName,
+			h := livesvids.Holding{
+				Holder: livesvids.Holder{Account: w.Account, Client: w.Client}, FirstName: w.FirstName,
 				Authority: w.Authority, IssuedAt: api.TimeFromWire(w.IssuedAt), NotAfter: api.TimeFromWire(w.NotAfter),
 				Fetched: api.TimeFromWire(w.Fetched), FetchedUntil: api.TimeFromWire(w.FetchedUntil),
 			}
@@ -82,10 +82,10 @@ func (s *Service) survey(ctx context.Context, account string) survey {
 		}
 	})
 	out.all = all
-	for _, h := range usage.Unreplaced(all) {
+	for _, h := range livesvids.Unreplaced(all) {
 		// The certificates of a removed client are like those of a banned agent: nothing waits for them.
 		if a, ok := s.cfg.Store.ACMEAccount(h.Account); ok && a.Client(h.Client) != nil &&
-			out.now.Sub(h.NotAfter) <= usage.KeepHolding {
+			out.now.Sub(h.NotAfter) <= livesvids.KeepHolding {
 			out.byAccount[h.Account] = append(out.byAccount[h.Account], h)
 		}
 	}
@@ -101,19 +101,19 @@ func (v *survey) warnings() []string {
 }
 
 // latest returns the certificate that each holder of an account has fetched last, the first to expire first.
-func (v *survey) latest(account string) []usage.Holding {
-	var out []usage.Holding
+func (v *survey) latest(account string) []livesvids.Holding {
+	var out []livesvids.Holding
 	for _, h := range v.byAccount[account] {
 		if h.Fetched.IsZero() {
 			continue
 		}
 		// A later one may have been signed, and never downloaded. An earlier release sends no FetchedUntil.
 		h.IssuedAt, h.NotAfter = h.Fetched, cmp.Or(h.FetchedUntil, h.NotAfter.Add(h.Fetched.Sub(h.IssuedAt)))
-		if v.now.Sub(h.NotAfter) <= usage.KeepHolding {
+		if v.now.Sub(h.NotAfter) <= livesvids.KeepHolding {
 			out = append(out, h)
 		}
 	}
-	slices.SortFunc(out, func(a, b usage.Holding) int {
+	slices.SortFunc(out, func(a, b livesvids.Holding) int {
 		return cmp.Or(a.NotAfter.Compare(b.NotAfter), cmp.Compare(a.FirstName, b.FirstName))
 	})
 	return out
@@ -121,7 +121,7 @@ func (v *survey) latest(account string) []usage.Holding {
 
 // overdue reports whether less than a quarter of a certificate's lifetime is left. Clients renew with a third left at
 // the latest, unless they have deactivated themselves.
-func (v *survey) overdue(h usage.Holding) bool {
+func (v *survey) overdue(h livesvids.Holding) bool {
 	a, ok := v.store.ACMEAccount(h.Account)
 	renews := ok && a.Client(h.Client) != nil && !a.Client(h.Client).Deactivated
 	return renews && h.NotAfter.Sub(v.now) < h.NotAfter.Sub(h.IssuedAt)/4
@@ -158,7 +158,7 @@ func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 	v := s.survey(ctx, "")
 	for a := range checks.Each(ctx, x, all, record) {
 		name := a.Name
-		late := slices.DeleteFunc(v.latest(name), func(h usage.Holding) bool { return !v.overdue(h) })
+		late := slices.DeleteFunc(v.latest(name), func(h livesvids.Holding) bool { return !v.overdue(h) })
 		if len(late) == 0 {
 			continue
 		}
@@ -170,7 +170,7 @@ func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 			prose.Count(len(late), "certificate is", "certificates are"),
 			late[0].FirstName, ends, late[0].NotAfter.UTC().Format(time.RFC3339))
 		if len(v.silent) > 0 || !slices.ContainsFunc(late,
-			func(h usage.Holding) bool { return h.Fetched.After(v.since) }) {
+			func(h livesvids.Holding) bool { return h.Fetched.After(v.since) }) {
 			severity = checks.Notice
 			what += ". A member that does not answer, or has lost its list of certificates, may have renewed them"
 		}

@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 )
 
 // The journal lets countersign check report a missed renewal after a restart. It has a header, and then a line of JSON
@@ -35,7 +35,7 @@ type journalHeader struct {
 	Since   time.Time `json:"since"`
 }
 
-// journalLine is usage.Holding.
+// journalLine is livesvids.Holding.
 type journalLine struct {
 	Account      string    `json:"account"`
 	Client       string    `json:"client"`
@@ -56,7 +56,7 @@ type journal struct {
 	failed time.Time // when a write last failed; zero: the file is complete
 }
 
-func appendHolding(out []byte, h usage.Holding) []byte {
+func appendHolding(out []byte, h livesvids.Holding) []byte {
 	line, _ := json.Marshal(journalLine{ // only a time beyond the year 9999 fails, and leaves an empty line
 		h.Account, h.Client, h.Names[:], h.FirstName, h.Authority, h.IssuedAt, h.NotAfter, h.Fetched, h.FetchedUntil,
 	})
@@ -64,7 +64,7 @@ func appendHolding(out []byte, h usage.Holding) []byte {
 }
 
 // parseJournal returns the holdings that it can read, and since when they are complete; zero: they are not.
-func parseJournal(content []byte) (held []usage.Holding, since time.Time) {
+func parseJournal(content []byte) (held []livesvids.Holding, since time.Time) {
 	first, rest, _ := bytes.Cut(content, []byte("\n"))
 	var header journalHeader
 	if json.Unmarshal(first, &header) != nil || header.Version != journalVersion {
@@ -73,12 +73,12 @@ func parseJournal(content []byte) (held []usage.Holding, since time.Time) {
 	since = header.Since
 	for text := range bytes.Lines(rest) {
 		var x journalLine
-		if json.Unmarshal(text, &x) != nil || len(x.Names) != len(usage.Holder{}.Names) {
+		if json.Unmarshal(text, &x) != nil || len(x.Names) != len(livesvids.Holder{}.Names) {
 			since = time.Time{}
 			continue
 		}
-		held = append(held, usage.Holding{
-			Holder:    usage.Holder{Account: x.Account, Client: x.Client, Names: [16]byte(x.Names)},
+		held = append(held, livesvids.Holding{
+			Holder:    livesvids.Holder{Account: x.Account, Client: x.Client, Names: [16]byte(x.Names)},
 			FirstName: x.FirstName, Authority: x.Authority, IssuedAt: x.IssuedAt, NotAfter: x.NotAfter,
 			Fetched: x.Fetched, FetchedUntil: x.FetchedUntil,
 		})
@@ -131,7 +131,7 @@ func (s *Service) journalWritten(err error) {
 }
 
 // noteFetched follows Ledger.RecordFetched. After a failure it writes the whole file, at most once a minute.
-func (s *Service) noteFetched(h usage.Holding) {
+func (s *Service) noteFetched(h livesvids.Holding) {
 	if s.cfg.Journal == nil {
 		return
 	}

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/identities/issuance"
 )
@@ -47,13 +47,14 @@ func startOn(j Journal, now *time.Time) *Service {
 	return New(Config{
 		Self:     peers.Self{Now: func() time.Time { return *now }, Log: slog.New(slog.DiscardHandler)},
 		Settings: Settings{Journal: j, Directory: "https://ca.test/acme/directory"},
-		Ledger:   usage.NewLedger(usage.Config{Until: map[string]time.Time{}}),
+		Ledger:   livesvids.NewLedger(livesvids.Config{Until: map[string]time.Time{}}),
 	})
 }
 
 func download(t *testing.T, s *Service, name string) {
 	now := s.cfg.Now()
-	h := usage.Holding{Holder: usage.HolderOf("shop", "c", []string{name}), IssuedAt: now, NotAfter: now.Add(time.Hour)}
+	h := livesvids.Holding{Holder: livesvids.HolderOf("shop", "c",
+		[]string{name}), IssuedAt: now, NotAfter: now.Add(time.Hour)}
 	if err := s.cfg.Ledger.RecordHeld(h); err != nil {
 		t.Fatal(err)
 	}

@@ -6,14 +6,14 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/times"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 )
 
 // Uses tells a rotation which accounts have valid certificates under an authority, and which members did not answer. A
 // member that has started since the rotation's census has not answered, because that census lacks what the member has
 // forgotten.
 func (s *Service) Uses(ctx context.Context, authority string,
-	census time.Time) (uses []usage.AccountUse, silent []string) {
+	census time.Time) (uses []livesvids.AccountUse, silent []string) {
 	if len(s.cfg.Store.ACMEAccounts()) == 0 {
 		return nil, nil
 	}
@@ -27,7 +27,7 @@ func (s *Service) Uses(ctx context.Context, authority string,
 			silent = append(silent, member)
 		}
 	}
-	live := func(h usage.Holding) bool { return h.Authority == authority && v.now.Before(h.NotAfter) }
+	live := func(h livesvids.Holding) bool { return h.Authority == authority && v.now.Before(h.NotAfter) }
 	until := map[string]time.Time{}
 	for _, h := range v.all {
 		if a, ok := s.cfg.Store.ACMEAccount(h.Account); ok && a.Client(h.Client) != nil && live(h) {
@@ -35,13 +35,13 @@ func (s *Service) Uses(ctx context.Context, authority string,
 		}
 	}
 	for account, last := range until {
-		unreplaced := map[usage.Holder]bool{}
+		unreplaced := map[livesvids.Holder]bool{}
 		for _, h := range v.byAccount[account] {
 			if live(h) {
 				unreplaced[h.Holder] = true
 			}
 		}
-		uses = append(uses, usage.AccountUse{Account: account, Certificates: len(unreplaced), Until: last})
+		uses = append(uses, livesvids.AccountUse{Account: account, Certificates: len(unreplaced), Until: last})
 	}
 	return uses, silent
 }

@@ -62,7 +62,7 @@ type Access interface {
 	CheckAgent(a *identity.Agent) error
 }
 
-// Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.
+// Ledger tracks how long the SVIDs that this member signed stay valid. *livesvids.Ledger implements it.
 type Ledger interface {
 	RecordSent(authority string, now time.Time)
 }

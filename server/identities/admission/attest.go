@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/server/audit/nodenames"
 	"countersign.io/countersign/server/calls/authn"
 	"countersign.io/countersign/server/calls/rpc"
-	"countersign.io/countersign/server/checks/refused"
+	"countersign.io/countersign/server/checks/failures"
 )
 
 // refreshTime is how long updating a known agent's record may take. Without a leader, the old record is used.
@@ -176,7 +176,7 @@ func (s *Service) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.
 			"presented its cloud instance token at %s",
 			identity.ErrPrecondition, a.ID, a.AttestedAt.Format(time.RFC3339))
 	}
-	refused.Renewing(ctx, *who.Agent)
+	failures.Renewing(ctx, *who.Agent)
 	onRecord, keyRefusal, err := s.recordKey(ctx, who.Agent, req.LastingKey)
 	if err != nil {
 		return nil, err

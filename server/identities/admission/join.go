@@ -8,7 +8,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/calls/rpc"
-	"countersign.io/countersign/server/checks/refused"
+	"countersign.io/countersign/server/checks/failures"
 )
 
 // attestJoin spends the token. The same write stores the agent and its persistent key, so a crash cannot waste the
@@ -44,7 +44,7 @@ func (s *Service) attestJoin(ctx context.Context, r node.Request) (identity.Agen
 	if err != nil {
 		return identity.Agent{}, err
 	}
-	refused.Accepted(ctx, a)
+	failures.Accepted(ctx, a)
 	details := audit.Details{{Key: "join_token", Value: token.ID}}
 	if len(lasting) > 0 {
 		a.Key = lasting

@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/calls/authn"
 	"countersign.io/countersign/server/calls/rpc"
-	"countersign.io/countersign/server/checks/refused"
+	"countersign.io/countersign/server/checks/failures"
 )
 
 // An agent that joined by token returns after its SVID has expired by proving its lasting key. The public key was
@@ -33,7 +33,7 @@ func (s *Service) attestLasting(ctx context.Context, r node.Request) (identity.A
 			return none, err
 		}
 		name = secret
-		refused.FollowingUp(ctx)
+		failures.FollowingUp(ctx)
 	}
 	if _, err := identity.ParseLastingKey(e.GetKey()); err != nil {
 		return none, err
@@ -63,7 +63,7 @@ func (s *Service) attestLasting(ctx context.Context, r node.Request) (identity.A
 		return none, errNotKnown
 	}
 	rpc.About(ctx, a.ID)
-	refused.Accepted(ctx, *a)
+	failures.Accepted(ctx, *a)
 	return *a, s.cfg.Access.CheckAgent(a)
 }
 

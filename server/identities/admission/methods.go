@@ -8,7 +8,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/calls/rpc"
-	"countersign.io/countersign/server/checks/refused"
+	"countersign.io/countersign/server/checks/failures"
 )
 
 // method is how this member treats one kind of evidence.
@@ -64,7 +64,7 @@ func (s *Service) verifiedBy(v node.Verifier) *method {
 		if err != nil {
 			return identity.Agent{}, err
 		}
-		refused.Accepted(ctx, a)
+		failures.Accepted(ctx, a)
 		s.describe(ctx, &a, r)
 		return s.readmit(ctx, a, r.Begin.GetRecordRevision())
 	}}
@@ -92,7 +92,7 @@ func (s *Service) verifyKubeToken(ctx context.Context, token []byte) (cluster, k
 	account = claims.Namespace + "/" + claims.ServiceAccount
 	if a, err := node.KubeAgent(s.cfg.TrustDomain, claims.Cluster, claims.NodeName, s.cfg.Now()); err == nil {
 		a.KubeAccount = account
-		refused.Identified(ctx, a)
+		failures.Identified(ctx, a)
 	}
 	return claims.Cluster, claims.NodeName, account, nil
 }

@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/refused"
+	"countersign.io/countersign/server/checks/failures"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -52,7 +52,7 @@ func TestOnlyVerifiedCallersReachTheCheck(t *testing.T) {
 	m := servertest.NewMember(t)
 	s := New(Config{Self: m.Self, State: m.State, Ready: m.Ready, Issuer: namedTokens{}})
 	for token, want := range map[string]string{"agent": checks.Warning, "web": checks.Notice, "forged": ""} {
-		tracker := refused.New(refused.Config{
+		tracker := failures.New(failures.Config{
 			State: m.State, HomeCluster: "main", HomeAccounts: []string{"ns/agent", "ns/forged"}, Uptime: m.Uptime,
 		})
 		call := podCall{t: t, service: s, token: token}
@@ -87,7 +87,7 @@ func TestFailingRenewalsReachTheCheck(t *testing.T) {
 	} {
 		m := servertest.NewMember(t)
 		s := New(Config{Self: m.Self, State: m.State, CA: m.CA, Ready: func() error { return c.unready }})
-		tracker := refused.New(refused.Config{State: m.State, Uptime: m.Uptime})
+		tracker := failures.New(failures.Config{State: m.State, Uptime: m.Uptime})
 		agent := m.Instance("i")
 		agent.AttestedAt = m.Now.Add(-c.age)
 		ctx := rpc.WithCall(t.Context(), rpc.Call{Agent: &agent})

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/text/shellword"
-	"countersign.io/countersign/server/authority/distinct"
+	"countersign.io/countersign/server/authority/keyreuse"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/rpc"
 )
@@ -106,7 +106,7 @@ func sameLiveKeys(a, b identity.FederatedBundle, now time.Time) bool {
 // counts. Its holder could sign names in both trust domains. The usual cause is a wrong URL.
 func (s *Service) checkDistinctAuthorities(td string, b *identity.FederatedBundle,
 	counts func(identity.Federation) bool) error {
-	if err := distinct.Check(td, b, s.cfg.TrustDomain.Name(), s.cfg.State.Bundle()); err != nil {
+	if err := keyreuse.Check(td, b, s.cfg.TrustDomain.Name(), s.cfg.State.Bundle()); err != nil {
 		return err
 	}
 	if shared := s.sharedWithPartner(td, b, counts); shared != "" {
@@ -124,7 +124,7 @@ func (s *Service) sharedWithPartner(td string, b *identity.FederatedBundle,
 		if f.TrustDomain == td || !counts(f) {
 			continue
 		}
-		if shared := distinct.SharedKey(td, b, f.TrustDomain, s.cfg.State.Federated(f.TrustDomain)); shared != "" {
+		if shared := keyreuse.SharedKey(td, b, f.TrustDomain, s.cfg.State.Federated(f.TrustDomain)); shared != "" {
 			return shared
 		}
 	}

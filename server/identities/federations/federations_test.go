@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/roottest"
-	"countersign.io/countersign/server/authority/distinct"
+	"countersign.io/countersign/server/authority/keyreuse"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -112,7 +112,7 @@ func TestExtendedRootIsASharedKey(t *testing.T) {
 	ours := &identity.Bundle{X509: [][]byte{root.Raw}}
 	for shared, theirs := range map[bool]roottest.Root{true: root.Extended(t), false: roottest.New(t)} {
 		bundle := &identity.FederatedBundle{X509: [][]byte{theirs.Raw}}
-		got := distinct.SharedKey("partner.org", bundle, "example.org", ours)
+		got := keyreuse.SharedKey("partner.org", bundle, "example.org", ours)
 		if (got != "") != shared {
 			t.Errorf("SharedKey = %q, want a shared key: %t", got, shared)
 		}

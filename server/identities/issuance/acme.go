@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/authn"
 	"countersign.io/countersign/server/calls/rpc"
 )
@@ -42,7 +42,7 @@ func (o *ACMEOrder) commonName(a *identity.ACMEAccount) string {
 // ACMECertificate is an issued certificate. The caller passes Holding to Ledger.RecordFetched when the client has it.
 type ACMECertificate struct {
 	identity.X509SVID
-	Holding usage.Holding
+	Holding livesvids.Holding
 }
 
 // CheckACME runs steps 1 and 5 for an order, by the account as it is now. A name that the account or the authorities
@@ -113,8 +113,8 @@ func (s *Service) IssueACME(ctx context.Context, o ACMEOrder, key crypto.PublicK
 		return nil, errRenewed
 	}
 	names := slices.Concat(o.Names, o.Addresses)
-	held := usage.Holding{
-		Holder: usage.HolderOf(a.Name, o.Client, names), FirstName: names[0], Authority: authority,
+	held := livesvids.Holding{
+		Holder: livesvids.HolderOf(a.Name, o.Client, names), FirstName: names[0], Authority: authority,
 		IssuedAt: now, NotAfter: p.NotAfter(),
 	}
 	e := s.cfg.RPC.Event(ctx, audit.IssueX509, audit.OK)

@@ -123,7 +123,7 @@ func (e *surplusError) Error() string {
 
 func (e *surplusError) Unwrap() error { return identity.ErrPrecondition }
 
-// FirstSurplus returns the oldest entry that is left out, for package insight.
+// FirstSurplus returns the oldest entry that is left out, for package search.
 func (e *surplusError) FirstSurplus() string { return e.entry }
 
 // Identities returns the IDs that the workload would get X.509-SVIDs for, for package secrets. They are followed by

@@ -9,7 +9,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// This file answers packages insight and inuse with the steps of issuance itself.
+// This file answers packages search and impact with the steps of issuance itself.
 
 // ServedIDs is ExpectedIDs without the IDs that a block withholds.
 func (s *Service) ServedIDs(sel []identity.Selector) []string {

@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/oldtext"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/servertest"
 )
@@ -29,7 +29,7 @@ func TestHeldSVIDsAreNotSignedAgain(t *testing.T) {
 	keep := func(map[string]time.Time) error { return nil }
 	s := New(Config{
 		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC, Audit: m.Audit, Access: allowAll{m.State}, Ready: m.Ready,
-		Ledger:    usage.NewLedger(usage.Config{Now: m.Self.Now, Keep: keep}),
+		Ledger:    livesvids.NewLedger(livesvids.Config{Now: m.Self.Now, Keep: keep}),
 		Federated: func(rpc.Call, []*workloadv1.X509Result) []*workloadv1.Bundle { return nil },
 	})
 	agent, uid := m.Node("a"), "unix:uid:7"

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/authn"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/rpc"
@@ -39,8 +39,8 @@ type Config struct {
 	// Federated returns the federated bundles that the caller needs with these results.
 	Federated       func(rpc.Call, []*workloadv1.X509Result) []*workloadv1.Bundle
 	X509TTL, JWTTTL time.Duration // the CA's default lifetimes
-	// RecordHeld is that of usage.Ledger.
-	RecordHeld func(usage.Holding) error
+	// RecordHeld is that of livesvids.Ledger.
+	RecordHeld func(livesvids.Holding) error
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
@@ -83,7 +83,7 @@ type Access interface {
 	HasSecurity(rpc.Caller) bool
 }
 
-// Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.
+// Ledger tracks how long the SVIDs that this member signed stay valid. *livesvids.Ledger implements it.
 type Ledger interface {
 	// RecordIssued must return nil only once the record is durable.
 	RecordIssued(authority string, notAfter, now time.Time) error

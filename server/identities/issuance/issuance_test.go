@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/authn"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/servertest"
@@ -34,7 +34,7 @@ func TestRecordsBeforeSigning(t *testing.T) {
 	diskErr := errors.New("no space left on device")
 	s := New(Config{
 		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC, Audit: m.Audit, Access: allowAll{m.State}, Ready: m.Ready,
-		Ledger: usage.NewLedger(usage.Config{
+		Ledger: livesvids.NewLedger(livesvids.Config{
 			Now: m.Self.Now, Keep: func(map[string]time.Time) error { return diskErr },
 		}),
 	})

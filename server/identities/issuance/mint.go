@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/rpc"
 )
 
@@ -84,7 +84,7 @@ func (s *Service) signOne(ctx context.Context, action audit.Action, iss identity
 // recordAndSign signs only after the ledger and the audit log have the certificate. held is nil unless an ACME client
 // will hold it.
 func (s *Service) recordAndSign(ctx context.Context, p *ca.PreparedX509, e audit.Event,
-	held *usage.Holding) (svid identity.X509SVID, err error) {
+	held *livesvids.Holding) (svid identity.X509SVID, err error) {
 	if err := s.cfg.RPC.CheckNotRevoked(ctx); err != nil {
 		return svid, err
 	}

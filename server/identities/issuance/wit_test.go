@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/servertest"
 )
@@ -24,7 +24,7 @@ import (
 // A WIT-SVID needs a proof for its own evidence and an audit record, and it holds up its authority's retirement.
 func TestIssueWIT(t *testing.T) {
 	m := servertest.NewMember(t).WithAuthorities()
-	ledger := usage.NewLedger(usage.Config{Now: m.Self.Now})
+	ledger := livesvids.NewLedger(livesvids.Config{Now: m.Self.Now})
 	s := New(Config{
 		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC, Audit: m.Audit, Access: allowAll{m.State}, Ready: m.Ready,
 		Ledger: ledger,

@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/identities/entrydigest"
 )
@@ -50,7 +50,7 @@ type hub struct {
 	provisional watchSet
 	// gaining are the workloads that keep their SVIDs while they wait for an added one.
 	gaining watchSet
-	// the steady time at which each disconnected agent left, kept for usage.GoneAfter
+	// the steady time at which each disconnected agent left, kept for livesvids.GoneAfter
 	seen map[string]departure
 	// the last streams of processes that were pushed out by others with the same key, by agent
 	displaced map[string][]displaced
@@ -219,7 +219,7 @@ func (h *hub) removeLocked(s *Session) {
 			h.seen[s.agentID] = s.departure(now)
 		}
 		if len(h.seen) > 2*len(h.byAgent)+1000 {
-			maps.DeleteFunc(h.seen, func(_ string, d departure) bool { return now.Sub(d.at) > usage.GoneAfter })
+			maps.DeleteFunc(h.seen, func(_ string, d departure) bool { return now.Sub(d.at) > livesvids.GoneAfter })
 		}
 	} else {
 		h.byAgent[s.agentID] = rest
@@ -456,15 +456,15 @@ func (h *hub) endIf(why func(*Session) error) {
 }
 
 // AgentStatus describes the agent's newest stream.
-func (h *hub) AgentStatus(agentID string) usage.AgentStatus {
+func (h *hub) AgentStatus(agentID string) livesvids.AgentStatus {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	all := h.byAgent[agentID]
 	if len(all) == 0 {
-		return usage.AgentStatus{}
+		return livesvids.AgentStatus{}
 	}
 	s := all[len(all)-1]
-	st := usage.AgentStatus{Connected: true, Version: s.version, Workloads: s.holding}
+	st := livesvids.AgentStatus{Connected: true, Version: s.version, Workloads: s.holding}
 	st.Revision, st.Sequence = s.acked()
 	st.Hostname, st.Address = s.hostname, s.caller.IP()
 	return st

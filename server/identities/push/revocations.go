@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/state"
 )
 
@@ -193,10 +193,10 @@ type enforced struct {
 	oldProxies []string
 }
 
-func (s *Session) enforcement(revision uint64) usage.Enforcement {
+func (s *Session) enforcement(revision uint64) livesvids.Enforcement {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return usage.Enforcement{
+	return livesvids.Enforcement{
 		Agent: s.agentID, Has: s.enforced.revision >= revision,
 		Proxies: s.enforced.proxies, OldProxies: s.enforced.oldProxies,
 	}
@@ -204,7 +204,7 @@ func (s *Session) enforcement(revision uint64) usage.Enforcement {
 
 // Enforcement describes the newest stream of each connected agent and sidecar, sorted. It waits until they have
 // acknowledged the revocation with this revision, or until ctx ends.
-func (s *Service) Enforcement(ctx context.Context, revision uint64) (out []usage.Enforcement) {
+func (s *Service) Enforcement(ctx context.Context, revision uint64) (out []livesvids.Enforcement) {
 	s.hub.mu.Lock()
 	sessions := make([]*Session, 0, len(s.hub.byAgent))
 	for _, all := range s.hub.byAgent {
@@ -216,12 +216,12 @@ func (s *Service) Enforcement(ctx context.Context, revision uint64) (out []usage
 			out = append(out, e)
 		}
 	}
-	slices.SortFunc(out, func(a, b usage.Enforcement) int { return cmp.Compare(a.Agent, b.Agent) })
+	slices.SortFunc(out, func(a, b livesvids.Enforcement) int { return cmp.Compare(a.Agent, b.Agent) })
 	return out
 }
 
 func (s *Service) awaitEnforcement(ctx context.Context, sess *Session,
-	revision uint64) (_ usage.Enforcement, connected bool) {
+	revision uint64) (_ livesvids.Enforcement, connected bool) {
 	for {
 		acked := s.revocations.acked.Changed()
 		e := sess.enforcement(revision)

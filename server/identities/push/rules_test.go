@@ -13,7 +13,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
@@ -172,7 +172,7 @@ func TestLargeSetStarvesNothing(t *testing.T) {
 
 func TestRuleDelivery(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
-		want := func(to identity.Pattern, want ...usage.Delivery) {
+		want := func(to identity.Pattern, want ...livesvids.Delivery) {
 			t.Helper()
 			if got := r.RuleDelivery(to, r.Revision()); !slices.Equal(got, want) {
 				t.Errorf("%s: %v, want %v", to, got, want)
@@ -182,13 +182,13 @@ func TestRuleDelivery(t *testing.T) {
 		p.subscribe(db, nil)
 		p.subscribe(web, nil)
 		p.ack(db, 1000)
-		want(db, usage.Delivery{Agent: "a", Has: true, Connected: true})
-		want("spiffe://example.org/*", usage.Delivery{Agent: "a", Connected: true})
+		want(db, livesvids.Delivery{Agent: "a", Has: true, Connected: true})
+		want("spiffe://example.org/*", livesvids.Delivery{Agent: "a", Connected: true})
 		want("spiffe://example.org/bank/*")
 		p.hangUp()
-		want(db, usage.Delivery{Agent: "a", Has: true})
+		want(db, livesvids.Delivery{Agent: "a", Has: true})
 		r.add(db)
-		want(db, usage.Delivery{Agent: "a"})
+		want(db, livesvids.Delivery{Agent: "a"})
 		time.Sleep(time.Hour)
 		want(db)
 		r.connect("b").subscribe(db, nil, &nodev1.Proof{})

@@ -47,7 +47,7 @@ type Session struct {
 	missing     missingPods // guarded by hub.mu
 	// missingHeaderAt is a steady time, or nil. See noteMissingHeader.
 	missingHeaderAt atomic.Pointer[time.Time]
-	// See usage.Party.
+	// See livesvids.Party.
 	claimedSequence atomic.Uint64
 	claimedMark     uint64
 	agentTag        uint32       // see origin.AgentTag; 0 for a pod

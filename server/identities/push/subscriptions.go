@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/rpc"
 )
 
@@ -218,14 +218,14 @@ func (s *Service) applyToRules(changes []identity.Change) {
 
 // RuleDelivery lists this member's agents that follow a destination under to, sorted, including disconnected ones whose
 // SVIDs have not ended. An agent has the revision once it has acknowledged it for all those destinations.
-func (s *Service) RuleDelivery(to identity.Pattern, revision uint64) []usage.Delivery {
-	x, now, agents := &s.rules, s.cfg.Now(), map[*holder]usage.Delivery{}
+func (s *Service) RuleDelivery(to identity.Pattern, revision uint64) []livesvids.Delivery {
+	x, now, agents := &s.rules, s.cfg.Now(), map[*holder]livesvids.Delivery{}
 	x.mu.Lock()
 	for d := range x.byPattern[to] {
 		for in := range d.interests {
 			if now.Before(in.until) {
 				others, seen := agents[in.holder]
-				agents[in.holder] = usage.Delivery{
+				agents[in.holder] = livesvids.Delivery{
 					Agent: in.holder.id, Connected: in.holder.streams > 0,
 					Has: in.acked >= revision && (others.Has || !seen),
 				}
@@ -233,7 +233,7 @@ func (s *Service) RuleDelivery(to identity.Pattern, revision uint64) []usage.Del
 		}
 	}
 	x.mu.Unlock()
-	return slices.SortedFunc(maps.Values(agents), func(a, b usage.Delivery) int {
+	return slices.SortedFunc(maps.Values(agents), func(a, b livesvids.Delivery) int {
 		return cmp.Compare(a.Agent, b.Agent)
 	})
 }

@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/identities/entrydigest"
 )
@@ -186,10 +186,10 @@ func (s *Service) receiveLoop(stream *channel, sess *Session) error {
 
 // HandleAck records which bundle an agent has and which authorities it uses.
 func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
-	if len(a.GetUses()) > usage.MaxUses {
+	if len(a.GetUses()) > livesvids.MaxUses {
 		return fmt.Errorf("%w: the agent reports too many authorities in use (%d, the limit is %d). The number falls "+
 			"as the SVIDs from earlier CA rotations expire",
-			identity.ErrInvalid, len(a.GetUses()), usage.MaxUses)
+			identity.ErrInvalid, len(a.GetUses()), livesvids.MaxUses)
 	}
 	u := uses{
 		reportsUse: a.GetTells(), by: make(map[string]use, len(a.GetUses())), since: api.TimeFromWire(a.GetSince()),

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 )
 
 // use is an agent's reported use of one authority.
@@ -35,18 +35,18 @@ func (s *Session) departure(now time.Time) departure {
 }
 
 // Parties lists the agents that this member knows of, connected or not. It lists each connected process of an agent.
-func (h *hub) Parties(authority string, longest time.Duration, now time.Time) []usage.Party {
+func (h *hub) Parties(authority string, longest time.Duration, now time.Time) []livesvids.Party {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	steady := h.steady()
-	maps.DeleteFunc(h.seen, func(_ string, d departure) bool { return steady.Sub(d.at) > usage.GoneAfter })
+	maps.DeleteFunc(h.seen, func(_ string, d departure) bool { return steady.Sub(d.at) > livesvids.GoneAfter })
 	for id, all := range h.displaced {
 		all = slices.DeleteFunc(all, func(d displaced) bool { return steady.Sub(d.at) > displacedFor })
 		if h.displaced[id] = all; len(all) == 0 {
 			delete(h.displaced, id)
 		}
 	}
-	out := make([]usage.Party, 0, len(h.byAgent)+len(h.seen))
+	out := make([]livesvids.Party, 0, len(h.byAgent)+len(h.seen))
 	for id, sessions := range h.byAgent {
 		if access.IsPodID(id) { // the ledger covers agentless pods
 			continue
@@ -59,7 +59,9 @@ func (h *hub) Parties(authority string, longest time.Duration, now time.Time) []
 		first := len(out)
 		for _, x := range sessions { // the newest last
 			p := x.party(authority, longest, now)
-			if i := slices.IndexFunc(out[first:], func(o usage.Party) bool { return o.Instance == p.Instance }); i < 0 {
+			if i := slices.IndexFunc(out[first:], func(o livesvids.Party) bool {
+				return o.Instance == p.Instance
+			}); i < 0 {
 				out = append(out, p)
 			} else {
 				p.Sequence = max(p.Sequence, out[first+i].Sequence) // a process never loses a bundle
@@ -69,16 +71,16 @@ func (h *hub) Parties(authority string, longest time.Duration, now time.Time) []
 	}
 	for id, d := range h.seen {
 		if len(h.byAgent[id]) == 0 {
-			out = append(out, usage.Party{ID: id, Seen: now.Add(d.at.Sub(steady)), Sequence: d.sequence})
+			out = append(out, livesvids.Party{ID: id, Seen: now.Add(d.at.Sub(steady)), Sequence: d.sequence})
 		}
 	}
 	return out
 }
 
 // party describes the process behind a stream. The caller holds hub.mu.
-func (s *Session) party(authority string, longest time.Duration, now time.Time) usage.Party {
+func (s *Session) party(authority string, longest time.Duration, now time.Time) livesvids.Party {
 	u := s.lastUses()
-	p := usage.Party{
+	p := livesvids.Party{
 		ID: s.agentID, Connected: true, Seen: now, Version: s.version, Workloads: uint32(s.holding),
 		Hostname: s.hostname, Address: s.caller.IP(), Instance: s.instance,
 		ReportsUse: u.reportsUse, SVIDs: u.by[authority].svids, Until: u.by[authority].until,

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity/origin"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 )
 
 // maxUnixTime is the end of the year 9999. One later time from an agent would keep a whole answer from being printed.
@@ -15,8 +15,8 @@ const maxUnixTime = 253402300799
 
 // Workloads yields the workloads of a connected agent, or of all agents and sidecars if agentID is empty. It copies one
 // agent's at a time, so that notifications do not wait for the caller.
-func (s *Service) Workloads(agentID string) iter.Seq[usage.Workload] {
-	return func(yield func(usage.Workload) bool) {
+func (s *Service) Workloads(agentID string) iter.Seq[livesvids.Workload] {
+	return func(yield func(livesvids.Workload) bool) {
 		agents := []string{agentID}
 		if agentID == "" {
 			s.hub.mu.Lock()
@@ -34,7 +34,7 @@ func (s *Service) Workloads(agentID string) iter.Seq[usage.Workload] {
 }
 
 // workloadsOf reads the agent's newest stream.
-func (h *hub) workloadsOf(agentID string) (out []usage.Workload) {
+func (h *hub) workloadsOf(agentID string) (out []livesvids.Workload) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	all := h.byAgent[agentID]
@@ -43,7 +43,7 @@ func (h *hub) workloadsOf(agentID string) (out []usage.Workload) {
 	}
 	newest := all[len(all)-1]
 	for _, w := range newest.watches {
-		one := usage.Workload{Selectors: w.selectors(), Entries: w.entryIDs(), SVIDs: w.svids()}
+		one := livesvids.Workload{Selectors: w.selectors(), Entries: w.entryIDs(), SVIDs: w.svids()}
 		if newest.proven == nil {
 			one.Agent, one.Hostname = agentID, newest.hostname
 		}
@@ -54,12 +54,12 @@ func (h *hub) workloadsOf(agentID string) (out []usage.Workload) {
 }
 
 // svids returns those that have not expired.
-func (w *watch) svids() (all []usage.SVID) {
+func (w *watch) svids() (all []livesvids.SVID) {
 	for _, x := range w.held {
 		if x.expired {
 			continue
 		}
-		svid := usage.SVID{Entry: x.id}
+		svid := livesvids.SVID{Entry: x.id}
 		if 0 < x.notAfter && x.notAfter <= maxUnixTime {
 			svid.NotAfter = time.Unix(x.notAfter, 0)
 		}

@@ -9,26 +9,26 @@ import (
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/rollout"
 )
 
 // This file has what a report says about the other clusters of the trust domain.
 
 // judgeDownstreams says for each downstream cluster whether it enforces the revocation.
-func (s *Service) judgeDownstreams(ctx context.Context, r *revocation.Record) []holders.Status {
+func (s *Service) judgeDownstreams(ctx context.Context, r *revocation.Record) []rollout.Status {
 	ids, _ := s.cfg.Holders.Downstreams(s.cfg.Now())
 	var answers map[string]*downstreamv1.Enforcement
 	if len(ids) > 0 {
 		answers = s.cfg.Sites(ctx, r.LogIndex())
 	}
-	var all []holders.Status
+	var all []rollout.Status
 	for _, id := range ids {
-		site := holders.Status{
-			Holder: holders.Holder{Kind: holders.Downstream, Name: id}, State: holders.NotYet, Todo: byHand(r),
+		site := rollout.Status{
+			Holder: rollout.Holder{Kind: rollout.Downstream, Name: id}, State: rollout.NotYet, Todo: byHand(r),
 		}
 		switch e, connected := answers[id]; {
 		case !connected:
-			site.State = holders.CannotKnow
+			site.State = rollout.CannotKnow
 			site.Why = "it is disconnected, and gets the revocation when it reconnects"
 		case e == nil:
 			site.Why, site.Todo = "it is connected, but has not confirmed the revocation yet",
@@ -38,7 +38,7 @@ func (s *Service) judgeDownstreams(ctx context.Context, r *revocation.Record) []
 			site.Todo = "to see which, run in that cluster: `countersign revocation show " + shellword.Quote(r.Key()) +
 				"`"
 		default:
-			site.State, site.Todo = holders.HasIt, ""
+			site.State, site.Todo = rollout.HasIt, ""
 			site.Why = fmt.Sprintf("its members, %s and %s enforce the revocation",
 				prose.Count(e.Agents, "agent", "agents"), prose.Count(e.Proxies, "proxy", "proxies"))
 		}
@@ -48,13 +48,13 @@ func (s *Service) judgeDownstreams(ctx context.Context, r *revocation.Record) []
 }
 
 // judgeUpstream returns the upstream cluster, if there is one and the revocation did not come from it.
-func (s *Service) judgeUpstream(r *revocation.Record) []holders.Status {
+func (s *Service) judgeUpstream(r *revocation.Record) []rollout.Status {
 	h, ok := s.cfg.Holders.Upstream()
 	if !ok || r.Upstream != nil {
 		return nil
 	}
-	return []holders.Status{{
-		Holder: h, State: holders.CannotKnow, Why: "it does not receive this cluster's revocations",
+	return []rollout.Status{{
+		Holder: h, State: rollout.CannotKnow, Why: "it does not receive this cluster's revocations",
 		Todo: "revoke the workloads' SVIDs in the upstream cluster too, if you have not already " +
 			"(docs/previews/downstream-clusters.md)",
 	}}
@@ -105,7 +105,7 @@ func (s *Service) limits(r *revocation.Record) (warnings []string) {
 }
 
 func (s *Service) hasUpstreamCluster() bool {
-	return holders.HasUpstreamCluster(s.cfg.State.Foreign(), s.cfg.State.Authorities())
+	return rollout.HasUpstreamCluster(s.cfg.State.Foreign(), s.cfg.State.Authorities())
 }
 
 // hasUnreachedIssuers is hasOtherIssuers without the downstream clusters, which the report judges one by one.

@@ -8,8 +8,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity/revocation"
-	"countersign.io/countersign/server/authority/holders"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/authn/scope"
 )
 
@@ -35,10 +35,10 @@ type findings struct {
 	limits    []string // which SVIDs the record leaves valid
 	nameAlone bool     // it blocks a person only by name
 
-	enforcers   usage.Enforcers
-	downstreams []holders.Status
-	upstream    []holders.Status // at most one
-	outsiders   []holders.Status // others who trust the roots, and whom no revocation reaches
+	enforcers   livesvids.Enforcers
+	downstreams []rollout.Status
+	upstream    []rollout.Status // at most one
+	outsiders   []rollout.Status // others who trust the roots, and whom no revocation reaches
 
 	people  []string
 	history *history

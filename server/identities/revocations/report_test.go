@@ -6,8 +6,8 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity/revocation"
-	"countersign.io/countersign/server/authority/holders"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/authn/scope"
 )
 
@@ -15,9 +15,9 @@ func TestScopedReportNamesNothingOutside(t *testing.T) {
 	f := &findings{
 		record:      &revocation.Record{ID: "spiffe://example.org/shop"},
 		history:     &history{seen: true},
-		enforcers:   usage.Enforcers{Behind: []usage.Laggard{{Name: "private-agent"}}},
-		downstreams: []holders.Status{{Holder: holders.Holder{Name: "private-cluster"}}},
-		outsiders:   []holders.Status{{Holder: holders.Holder{Name: "private-partner"}}},
+		enforcers:   livesvids.Enforcers{Behind: []livesvids.Laggard{{Name: "private-agent"}}},
+		downstreams: []rollout.Status{{Holder: rollout.Holder{Name: "private-cluster"}}},
+		outsiders:   []rollout.Status{{Holder: rollout.Holder{Name: "private-partner"}}},
 		exposed:     exposure{secrets: []string{"private-key", "shop/key"}},
 		sameKey:     []string{"private-id"},
 	}

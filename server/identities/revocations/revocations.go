@@ -18,8 +18,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/audit/logsearch"
-	"countersign.io/countersign/server/authority/holders"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/authn/scope"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/rpc"
@@ -41,10 +41,10 @@ type Config struct {
 	// TimeOnRecord is that of clock.Service. By a clock that is behind, a revocation would be over when it is made.
 	TimeOnRecord func(context.Context) time.Time
 	// Enforcers is that of intentions.Service.
-	Enforcers func(ctx context.Context, revision uint64) usage.Enforcers
+	Enforcers func(ctx context.Context, revision uint64) livesvids.Enforcers
 	// Sites is downstreams.Service.Enforcement.
 	Sites   func(ctx context.Context, index uint64) map[string]*downstreamv1.Enforcement
-	Holders *holders.List
+	Holders *rollout.List
 }
 
 // State is state.Reader with what else this package needs. The rules of server.State apply.

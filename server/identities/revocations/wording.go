@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/change/effects"
 )
 
@@ -24,7 +24,7 @@ func (f *findings) toWire() *adminv1.RevocationReport {
 		Proxies:           uint32(f.enforcers.Proxies),
 		BehindCount:       uint32(f.enforcers.BehindCount),
 		SilentMembers:     f.enforcers.SilentMembers,
-		TrustHolders:      holders.ToWire(slices.Concat(f.downstreams, f.upstream, f.outsiders)),
+		TrustHolders:      rollout.ToWire(slices.Concat(f.downstreams, f.upstream, f.outsiders)),
 		People:            f.people,
 		ServedWorkloads:   uint32(len(f.history.served)),
 		Secrets:           f.exposed.secrets,

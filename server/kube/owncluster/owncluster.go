@@ -40,7 +40,7 @@ type Config struct {
 	ReadBarrier func(ctx context.Context) error
 }
 
-// Operator registers kube clusters. *operator.Service implements it.
+// Operator registers kube clusters. *adminapi.Service implements it.
 type Operator interface {
 	AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) (*adminv1.KubeCluster, error)
 }

@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh/imports"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/calls/skipmembers"
@@ -40,7 +40,7 @@ type Config struct {
 	Kube   Kube
 	Issuer Issuer
 	Access Access
-	// JoinedMeshes is joined.Service.MeshClusters.
+	// JoinedMeshes is kubejoin.Service.MeshClusters.
 	JoinedMeshes func() []string
 	// MeshCluster names a kube cluster that is watched whenever it is registered, so that no pod waits for the lists.
 	MeshCluster string
@@ -50,7 +50,7 @@ type Config struct {
 	KernelLacks func() map[string]uint32
 	// Enforcements must return all members' agents that take no revocations or have such proxies, and the members that
 	// did not answer.
-	Enforcements func(context.Context) (outdated []usage.Enforcement, silent []string)
+	Enforcements func(context.Context) (outdated []livesvids.Enforcement, silent []string)
 	// Members are asked how calls to imports have ended.
 	Members peers.Asked
 	// FetchExports returns the checked catalog of a partner's kube cluster once its version is not have. It may instead

@@ -39,7 +39,7 @@ type inventoryCache struct {
 	at   time.Time
 }
 
-// Inventories lists the registered kube clusters, for package insight. It starts to watch those that have a kubeconfig.
+// Inventories lists the registered kube clusters, for package search. It starts to watch those that have a kubeconfig.
 // gaps names the others, and what is out of date.
 func (s *Service) Inventories(ctx context.Context) (all []*Inventory, gaps []string) {
 	var views []*view

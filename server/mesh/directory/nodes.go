@@ -10,7 +10,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/delta"
 	"countersign.io/countersign/mesh/kernel"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
@@ -77,7 +77,7 @@ func nodesText(nodes []string) string {
 }
 
 // enforcements is what the connected agents of a kube cluster say about revocations, by node.
-type enforcements map[string][]usage.Enforcement
+type enforcements map[string][]livesvids.Enforcement
 
 // askEnforcements returns them by kube cluster, and says what is missing.
 func (s *Service) askEnforcements(ctx context.Context) (byCluster map[string]enforcements, gaps []string) {

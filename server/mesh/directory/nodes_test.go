@@ -12,7 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh/kernel"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/state"
 	"countersign.io/countersign/server/checks"
 )
@@ -63,8 +63,8 @@ func TestOutdatedProxiesAreNamed(t *testing.T) {
 		web := w.view.namespaces["shop"].pods["web-0"].ids
 		s := w.s // Its goroutines have settled, so its configuration may change.
 		s.cfg.State = agentsByName{s.cfg.State}
-		s.cfg.Enforcements = func(context.Context) ([]usage.Enforcement, []string) {
-			return []usage.Enforcement{
+		s.cfg.Enforcements = func(context.Context) ([]livesvids.Enforcement, []string) {
+			return []livesvids.Enforcement{
 				{Agent: "main/a", OldProxies: web}, {Agent: "main/b"}, {Agent: "far/b", OldProxies: web},
 			}, []string{"m2"}
 		}

@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/state"
 )
@@ -44,7 +44,7 @@ func emptyWorld(t testing.TB) *world {
 		Self:  peers.Self{TrustDomain: td, MemberID: "m1", Now: func() time.Time { return w.now }},
 		State: w, Issuer: w, Kube: w, JoinedMeshes: func() []string { return nil }, Members: alone{},
 		KernelLacks:  func() map[string]uint32 { return nil },
-		Enforcements: func(context.Context) ([]usage.Enforcement, []string) { return nil, nil },
+		Enforcements: func(context.Context) ([]livesvids.Enforcement, []string) { return nil, nil },
 	}, "main", "in-cluster")
 	return w
 }

@@ -8,7 +8,7 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/peers"
 )
 
@@ -22,7 +22,7 @@ const (
 )
 
 // Enforcers asks every member which agents and proxies have the revocation with this revision.
-func (s *Service) Enforcers(ctx context.Context, revision uint64) usage.Enforcers {
+func (s *Service) Enforcers(ctx context.Context, revision uint64) livesvids.Enforcers {
 	agents, silent := s.askEnforcers(ctx, revision)
 	out := countEnforcers(agents)
 	out.SilentMembers = silent
@@ -31,11 +31,11 @@ func (s *Service) Enforcers(ctx context.Context, revision uint64) usage.Enforcer
 
 // Enforcements asks every member which of its connected agents have proxies that take no revocations at all. It also
 // returns the members that did not answer.
-func (s *Service) Enforcements(ctx context.Context) (outdated []usage.Enforcement, silent []string) {
+func (s *Service) Enforcements(ctx context.Context) (outdated []livesvids.Enforcement, silent []string) {
 	agents, silent := s.askEnforcers(ctx, anyRevision)
 	for _, id := range slices.Sorted(maps.Keys(agents)) {
 		if a := agents[id]; len(a.GetOldProxies()) > 0 {
-			outdated = append(outdated, usage.Enforcement{Agent: id, OldProxies: a.OldProxies})
+			outdated = append(outdated, livesvids.Enforcement{Agent: id, OldProxies: a.OldProxies})
 		}
 	}
 	return outdated, silent
@@ -59,9 +59,9 @@ func (s *Service) askEnforcers(ctx context.Context,
 	return agents, silent
 }
 
-func countEnforcers(agents map[string]*memberv1.DeliveriesResponse_Agent) (out usage.Enforcers) {
-	behind := func(l usage.Laggard) {
-		if out.BehindCount++; len(out.Behind) < usage.MaxLaggards {
+func countEnforcers(agents map[string]*memberv1.DeliveriesResponse_Agent) (out livesvids.Enforcers) {
+	behind := func(l livesvids.Laggard) {
+		if out.BehindCount++; len(out.Behind) < livesvids.MaxLaggards {
 			out.Behind = append(out.Behind, l)
 		}
 	}
@@ -72,16 +72,18 @@ func countEnforcers(agents map[string]*memberv1.DeliveriesResponse_Agent) (out u
 		}
 		switch {
 		case a == nil:
-			behind(usage.Laggard{Kind: kind, Name: id, Why: "it is disconnected, and gets the revocation when it " +
+			behind(livesvids.Laggard{Kind: kind, Name: id, Why: "it is disconnected, and gets the revocation when it " +
 				"reconnects"})
 		case !a.Has:
-			behind(usage.Laggard{Kind: kind, Name: id, Why: "it is connected, but has not confirmed the revocation " +
-				"yet"})
+			behind(livesvids.Laggard{
+				Kind: kind, Name: id, Why: "it is connected, but has not confirmed the revocation " +
+					"yet",
+			})
 		default:
 			out.Agents, out.Proxies = out.Agents+1, out.Proxies+int(a.Proxies)
 		}
 		for _, proxy := range a.GetOldProxies() {
-			behind(usage.Laggard{Kind: "proxy", Name: proxy, Agent: id,
+			behind(livesvids.Laggard{Kind: "proxy", Name: proxy, Agent: id,
 				Why: "it is an Envoy with RBAC or without include_peer_certificate"})
 		}
 	}

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	memberv1 "countersign.io/countersign/api/member/v1"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 )
 
 func TestCountEnforcers(t *testing.T) {
@@ -23,18 +23,19 @@ func TestCountEnforcers(t *testing.T) {
 			t.Errorf("got %v, want %s", got.Behind[i], want)
 		}
 	}
-	for i := range usage.MaxLaggards {
+	for i := range livesvids.MaxLaggards {
 		agents[fmt.Sprint(i)] = nil
 	}
-	if got := countEnforcers(agents); len(got.Behind) != usage.MaxLaggards || got.BehindCount != usage.MaxLaggards+3 {
+	if got := countEnforcers(agents); len(got.Behind) != livesvids.MaxLaggards ||
+		got.BehindCount != livesvids.MaxLaggards+3 {
 		t.Errorf("%d of %d are named", len(got.Behind), got.BehindCount)
 	}
 }
 
 func TestManyAgentsAreDescribedInParts(t *testing.T) {
 	s := &Service{}
-	s.cfg.Enforcement = func(context.Context, uint64) []usage.Enforcement {
-		return make([]usage.Enforcement, agentChunk+1)
+	s.cfg.Enforcement = func(context.Context, uint64) []livesvids.Enforcement {
+		return make([]livesvids.Enforcement, agentChunk+1)
 	}
 
 	parts := 0

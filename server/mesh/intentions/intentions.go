@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/server/audit/logsearch"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/calls/state"
@@ -50,9 +50,9 @@ type Config struct {
 	Writes  *write.Path
 	Logs    *logsearch.Logs
 	// Delivery lists this member's agents that serve a proxy under the pattern.
-	Delivery func(to identity.Pattern, revision uint64) []usage.Delivery
+	Delivery func(to identity.Pattern, revision uint64) []livesvids.Delivery
 	// Enforcement and ActiveAgents are those of push.Service and access.Service. Only revocations need them.
-	Enforcement  func(ctx context.Context, revision uint64) []usage.Enforcement
+	Enforcement  func(ctx context.Context, revision uint64) []livesvids.Enforcement
 	ActiveAgents func() []identity.Agent
 	// QueryAudit is Query of this member's audit.Log.
 	QueryAudit func(ctx context.Context, q audit.Query, f func(line []byte) error) error

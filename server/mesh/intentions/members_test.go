@@ -23,7 +23,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/server/audit/logsearch"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 )
 
 func TestStatusMergesMembers(t *testing.T) {
@@ -31,19 +31,20 @@ func TestStatusMergesMembers(t *testing.T) {
 		w := newWorld(t)
 		w.create(rule("d deny * *"))
 		r := w.create(rule("a allow web db")).Intention
-		serves := func(s *Service, agents ...usage.Delivery) {
-			s.cfg.Delivery = func(to identity.Pattern, revision uint64) []usage.Delivery {
+		serves := func(s *Service, agents ...livesvids.Delivery) {
+			s.cfg.Delivery = func(to identity.Pattern, revision uint64) []livesvids.Delivery {
 				if to == home+"db" && revision == r.Revision {
 					return agents
 				}
 				return nil
 			}
 		}
-		many := []usage.Delivery{{Agent: "moved", Has: true}, {Agent: "slow", Connected: true}}
+		many := []livesvids.Delivery{{Agent: "moved", Has: true}, {Agent: "slow", Connected: true}}
 		for i := range 1000 {
-			many = append(many, usage.Delivery{Agent: fmt.Sprint(i), Has: true})
+			many = append(many, livesvids.Delivery{Agent: fmt.Sprint(i), Has: true})
 		}
-		serves(w.Service, usage.Delivery{Agent: "moved"}, usage.Delivery{Agent: "gone"}, usage.Delivery{Agent: "slow"})
+		serves(w.Service, livesvids.Delivery{Agent: "moved"}, livesvids.Delivery{Agent: "gone"},
+			livesvids.Delivery{Agent: "slow"})
 		serves(w.member("m2"), many...)
 		w.addSilent()
 		w.intercept("hung", func(ctx context.Context) error {

@@ -18,7 +18,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/change/effects"
@@ -55,7 +55,7 @@ func (w *world) member(id string) *Service {
 			TrustDomain: w.td, MemberID: id, Now: func() time.Time { return w.now }, Log: slog.New(slog.DiscardHandler),
 		},
 		State: w.state, Cluster: w, QueryAudit: new(audit.Log).Query,
-		Delivery: func(identity.Pattern, uint64) []usage.Delivery { return nil },
+		Delivery: func(identity.Pattern, uint64) []livesvids.Delivery { return nil },
 	})
 	s.cfg.Planner = effects.New(effects.Config{Self: s.cfg.Self, State: w.state, Leases: w.state.Leases})
 	s.cfg.Writes = write.New(w.state, write.Config{

@@ -25,7 +25,7 @@ import (
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/secrets"
-	"countersign.io/countersign/server/secrets/copies"
+	"countersign.io/countersign/server/secrets/secretcache"
 )
 
 // This file guards the keys that encrypt for a Kubernetes API server, because such a cluster is lost with its key. The
@@ -132,7 +132,7 @@ func (s *Service) reportLost(ctx context.Context, g secrets.Grant, key *transit.
 		danger = "API servers may drop their cached keys from " +
 			lost.CreatedAt.AsTime().Add(secretcopy.SeedTime).Format(time.RFC3339) + " on"
 	}
-	s.cfg.Copies.NoteLostKey(req.Key, copies.Holder(g.ID, g.Agent), fmt.Sprintf(
+	s.cfg.Copies.NoteLostKey(req.Key, secretcache.Holder(g.ID, g.Agent), fmt.Sprintf(
 		"the members have lost version %d (%.16x), which may encrypt Kubernetes Secrets. %s",
 		lost.Version, lost.Fingerprint, danger))
 }

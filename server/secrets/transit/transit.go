@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/secrets/transit"
 	"countersign.io/countersign/server/calls/state"
 	"countersign.io/countersign/server/secrets"
-	"countersign.io/countersign/server/secrets/copies"
+	"countersign.io/countersign/server/secrets/secretcache"
 )
 
 const (
@@ -37,7 +37,7 @@ type Config struct {
 	State       State
 	Gate        Gate
 	Records     Records
-	Copies      *copies.Service
+	Copies      *secretcache.Service
 	// ReadBarrier must return only once this member has every acknowledged write.
 	ReadBarrier func(context.Context) error
 }

@@ -8,7 +8,7 @@ import (
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/admin/scopes"
 	"countersign.io/countersign/server/authority"
-	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/cluster/clock"
 	"countersign.io/countersign/server/cluster/membership"
@@ -30,7 +30,7 @@ type Services struct {
 	Directory   *directory.Service
 	Federations *federations.Service
 	Issuance    *issuance.Service
-	Ledger      *usage.Ledger
+	Ledger      *livesvids.Ledger
 	Membership  *membership.Service
 	OwnCluster  *owncluster.Service
 	Providers   *providers.Service

@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
-	"countersign.io/countersign/server/authority/distinct"
+	"countersign.io/countersign/server/authority/keyreuse"
 	"countersign.io/countersign/server/calls/state"
 )
 
@@ -126,7 +126,7 @@ func (t *Trial) tryPartners(old, next *identity.Authority) (broken []Breakage) {
 			theirs.X509 = f.Bundle.X509
 		}
 		rejects := func(roots ...[]byte) bool {
-			return distinct.Check(td, &identity.FederatedBundle{X509: roots}, f.TrustDomain, theirs) != nil
+			return keyreuse.Check(td, &identity.FederatedBundle{X509: roots}, f.TrustDomain, theirs) != nil
 		}
 		failsToday := prepared && rejects(old.Anchor())
 		if !failsToday && rejects(t.State.Bundle().X509...) {

@@ -1,0 +1,211 @@
+package failures
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/calls/state"
+	"countersign.io/countersign/server/checks/recentuse"
+)
+
+// This file and those that follow it hold one rule: a call, an identity or a secret that has worked in the last day,
+// and has only failed for two minutes, is a warning. It is a notice if somebody has taken the access away on purpose.
+//
+//	failing.go  each member notes the failures that it sees, as package recentuse does for the successes
+//	ask.go      the member that is asked joins what all members know
+//	judge.go    it decides which uses are failing, and changes.go what has led to that
+//	report.go   it words the findings, within the reader's scopes
+
+// countEvery is how often a member that knows of failures counts the warnings for its metric.
+const countEvery = 20 * time.Second
+
+// FailingConfig is what a Failing needs.
+type FailingConfig struct {
+	peers.Self
+	State   Grants
+	Cluster peers.Asked
+	Worked  *recentuse.Memory
+
+	// HasProxy reports whether one of this member's agents has a proxy with the SPIFFE ID that should be running.
+	HasProxy func(id string) bool
+	// These are as in Config.
+	HasIdentity func([]identity.Selector) bool
+	HasSecret   func(ids []string, name string) bool
+	IsWaiting   func(ids []string, name string) bool
+}
+
+// Grants is state.Reader with what else this package needs. The rules of server.State apply.
+type Grants interface {
+	state.Reader
+	Secret(name string) (*secret.Secret, error)
+}
+
+// Failing finds the calls, identities and secrets that keep failing.
+type Failing struct {
+	memberv1.UnsafeOutcomesServer
+	cfg      FailingConfig
+	changes  changeLog
+	warnings atomic.Int64
+
+	mu sync.Mutex
+	// The uses that this member has seen work have a table of their own, so that strangers cannot push them out.
+	known, others runTable
+}
+
+// NewFailing starts nothing.
+func NewFailing(cfg FailingConfig) *Failing { return &Failing{cfg: cfg} }
+
+// Run keeps Warnings current. A member that knows of no failure asks nobody.
+func (f *Failing) Run(ctx context.Context) {
+	task.Task{Name: "count the failing workloads"}.Every(ctx, countEvery, func(ctx context.Context) error {
+		f.count(ctx)
+		return nil
+	})
+}
+
+func (f *Failing) count(ctx context.Context) {
+	var warnings int64
+	if len(f.ownRuns()) > 0 {
+		all, _ := f.find(ctx)
+		for _, h := range all {
+			if h.isWarning() {
+				warnings++
+			}
+		}
+	}
+	f.warnings.Store(warnings)
+}
+
+// Warnings is how many uses in the whole cluster have a warning. It is zero if this member has seen none of them fail.
+func (f *Failing) Warnings() int { return int(f.warnings.Load()) }
+
+// NoteEvent takes an audit event, with the name of its gRPC code if it has one. As for Tracker.Note, neither an outage
+// nor a rate limit counts.
+func (f *Failing) NoteEvent(code string, e *audit.Event) {
+	if e.Outcome != audit.Refused || code == codes.ResourceExhausted.String() || e.Who.Kind == "admin" {
+		return
+	}
+
+	r := &run{times: []time.Time{f.cfg.Now()}, cause: causeRefused, reason: quoteReason(e.Reason)}
+	switch e.Action {
+	case audit.Connect:
+		if t, ok := audit.TrafficOf(e); ok {
+			f.NoteTraffic(&t)
+		}
+		return
+	case audit.IssueX509, audit.IssueJWT, audit.IssueWIT:
+		use, isVerified := recentuse.IdentityOf(e)
+		if !isVerified {
+			return
+		}
+		r.use = use
+		if selectors, noEntry := identity.NoEntrySelectors(e.Reason); noEntry {
+			r.cause, r.reason, r.selectors = causeNoEntry, "", selectors
+		}
+	case audit.ReadSecret:
+		if len(e.Subjects) < 2 { // the secret's name, and then the workload's IDs
+			return
+		}
+		name, ids := e.Subjects[0], e.Subjects[1:]
+		r.use = recentuse.Use{Kind: recentuse.Secret, By: strings.Join(ids, " "), Of: name}
+		r.blocked = !f.cfg.HasSecret(ids, name)
+		if code == codes.NotFound.String() {
+			r.cause = causeMissing
+		}
+	default:
+		return
+	}
+
+	if len(r.selectors) == 0 {
+		r.selectors, _ = identity.ParseSelectors(e.Workload)
+	}
+	if e.Who.Kind == "agent" {
+		r.agent = e.Who.ID
+	}
+	f.add(r)
+}
+
+// NoteTraffic takes normalized traffic that was denied, or is of the kind identity.TrafficFailed.
+func (f *Failing) NoteTraffic(t *identity.Traffic) {
+	use, ok := recentuse.CallOf(&t.Flow)
+	if !ok || t.Kind == identity.TrafficCut { // the caller's next attempt tells whether it still wants to call
+		return
+	}
+	if use.Kind == recentuse.Connection {
+		use.Kind = recentuse.Port // whether its requests were parsed before does not matter
+	}
+
+	r := &run{use: use, times: []time.Time{t.First, t.Last}, reason: t.Reason}
+	switch {
+	case t.Kind != identity.TrafficFailed:
+		r.cause, r.rule = causeDenied, t.Rule
+	case t.Reason == identity.FailedProgram:
+		r.cause = causeProgram
+	default: // the caller reports it, and knows only the port of the destination's proxy
+		r.use = recentuse.Use{Kind: recentuse.Pair, By: t.To, Of: t.From, Port: t.Port}
+		r.cause = causeHandshake
+		if other, ok := strings.CutPrefix(t.Reason, identity.FailedOtherID); ok && isID(other) {
+			r.cause, r.otherID = causeOtherID, other
+		} else if t.Reason == identity.FailedUnreachable {
+			r.cause = causeUnreachable
+		}
+	}
+	f.add(r)
+}
+
+func (f *Failing) add(r *run) {
+	table := &f.others
+	if slices.ContainsFunc(f.precedents(r), func(u recentuse.Use) bool { _, ok := f.cfg.Worked.Last(u); return ok }) {
+		table = &f.known
+	}
+
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	table.add(r)
+}
+
+// ownRuns returns copies of the runs that may still go on, those of the known callers first. It forgets the others.
+func (f *Failing) ownRuns() (all []*run) {
+	for _, table := range []*runTable{&f.known, &f.others} {
+		for _, r := range f.copyRuns(table) {
+			r.waiting = r.blocked && f.cfg.IsWaiting(strings.Fields(r.use.By), r.use.Of)
+			isOver := f.isRepaired(r) || (!r.waiting && f.cfg.Now().Sub(r.last()).Abs() > maxPause)
+
+			f.mu.Lock()
+			if stored := table.runs[r.use]; stored != nil && stored.last().Equal(r.last()) {
+				stored.waiting = r.waiting
+				if isOver {
+					table.remove(r.use)
+				}
+			}
+			f.mu.Unlock()
+
+			if !isOver {
+				all = append(all, r)
+			}
+		}
+	}
+	return all
+}
+
+func (f *Failing) copyRuns(table *runTable) (all []*run) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	for _, r := range table.runs {
+		all = append(all, new(*r)) // merge replaces the slices, and never modifies them
+	}
+	return all
+}

@@ -1,0 +1,134 @@
+package failures
+
+import (
+	"slices"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks/recentuse"
+)
+
+const (
+	// failingTime is how long a use must have done nothing but fail. Agents report allowed calls within that time, so
+	// a shorter one would take a call that fails now and then for one that always fails.
+	failingTime = 2 * time.Minute
+	// maxTimes is how many failures of a run are kept. They are minSpacing apart, and so cover more than failingTime.
+	maxTimes = 16
+	// maxRunsOfSource is how much of a table one caller may take.
+	maxRunsOfSource = 128
+)
+
+// The causes of failures. They travel between members, so they must not change.
+const (
+	causeDenied      = "denied"      // a proxy denied the call
+	causeProgram     = "program"     // the program behind the destination's proxy did not take it
+	causeUnreachable = "unreachable" // the caller's proxy could not connect
+	causeHandshake   = "handshake"
+	causeOtherID     = "other id" // the destination is not the one that the caller's proxy expects
+	causeNoEntry     = "no entry"
+	causeRefused     = "refused" // any other refusal of an identity or a secret
+	causeMissing     = "missing" // a policy allows the secret, but it was not found
+)
+
+// run is a run of failures of one use. All but its times describe the latest failure.
+//
+// Unlike a streak, it keeps times by the clock. They must be compared with those of the successes, which may be known
+// only to another member, and may be reported only later.
+type run struct {
+	use   recentuse.Use
+	times []time.Time // sorted; the first, and the latest ones
+
+	cause     string
+	reason    string
+	rule      string // the deny intention
+	otherID   string
+	agent     string
+	selectors []identity.Selector
+
+	blocked bool // see refusal.blocked
+	waiting bool // the workload still waits for the secret, and so does not ask again
+}
+
+func (r *run) last() time.Time { return r.times[len(r.times)-1] }
+
+// merge adds the failures of o, which may be the older ones.
+func (r *run) merge(o *run) {
+	times := slices.Concat(r.times, o.times)
+	waiting := r.waiting || o.waiting
+	if len(r.times) == 0 || !o.last().Before(r.last()) {
+		*r = *o
+	}
+	r.times, r.waiting = thin(times), waiting
+}
+
+// thin keeps the first and the last time, and the latest of those between that are minSpacing apart.
+func thin(times []time.Time) (kept []time.Time) {
+	slices.SortFunc(times, time.Time.Compare)
+	times = slices.CompactFunc(times, time.Time.Equal)
+	for i, t := range times {
+		if i == 0 || i == len(times)-1 || t.Sub(kept[len(kept)-1]) >= minSpacing {
+			kept = append(kept, t)
+		}
+	}
+
+	if extra := len(kept) - maxTimes; extra > 0 {
+		kept = slices.Delete(kept, 1, 1+extra)
+	}
+	return kept
+}
+
+// failingSince returns the first failure after a success, if the use has only failed for failingTime and still does.
+func (r *run) failingSince(success, now time.Time) (time.Time, bool) {
+	first := slices.IndexFunc(r.times, success.Before)
+	if first < 0 {
+		return time.Time{}, false
+	}
+
+	times := r.times[first:]
+	if r.waiting {
+		return times[0], now.Sub(times[0]) >= failingTime
+	}
+	if len(times) < minRefusals || r.last().Sub(times[0]) < failingTime {
+		return time.Time{}, false
+	}
+
+	// A caller that tries rarely has not stopped just because it pauses as usual.
+	var pause time.Duration
+	for i := max(1, len(times)-minRefusals); i < len(times); i++ {
+		pause = max(pause, times[i].Sub(times[i-1]))
+	}
+	return times[0], now.Sub(r.last()) <= max(minQuiet, 2*pause)
+}
+
+// runTable holds the runs of one kind of caller. The zero value is empty.
+type runTable struct {
+	runs     map[recentuse.Use]*run
+	bySource map[string]int
+}
+
+// add continues a run, or begins one if there is room.
+func (t *runTable) add(failure *run) {
+	r := t.runs[failure.use]
+	if r == nil {
+		if len(t.runs) >= maxCallers || t.bySource[failure.use.By] >= maxRunsOfSource {
+			return
+		}
+		if t.runs == nil {
+			t.runs, t.bySource = map[recentuse.Use]*run{}, map[string]int{}
+		}
+		r = &run{}
+		t.runs[failure.use] = r
+		t.bySource[failure.use.By]++
+	} else if failure.times[0].Sub(r.last()) > maxPause && !r.waiting {
+		*r = run{}
+	}
+	r.merge(failure)
+}
+
+func (t *runTable) remove(u recentuse.Use) {
+	delete(t.runs, u)
+	t.bySource[u.By]--
+	if t.bySource[u.By] == 0 {
+		delete(t.bySource, u.By)
+	}
+}

@@ -1,0 +1,18 @@
+package server
+
+import "countersign.io/countersign/server/authority/rollout"
+
+// newHolders needs the services access, clock and partners.
+func (s *Server) newHolders(m *missingParts) *rollout.List {
+	c := &s.cfg
+	l := demand(m, rollout.List{
+		Settings: c.Authority.Holders, TrustDomain: c.TrustDomain.Name(), Agents: s.access.ActiveAgents,
+		Entries: c.State, Records: c.State, Endpoints: map[string]string{}, PartnerFetchTime: s.partners.PublishAhead,
+		Accounts: c.State.ACMEAccounts, Foreign: c.State.Foreign, StartedAt: s.clock.StartedAt,
+		CompleteJoins: func(message string) string { return s.kubeJoin.CompleteJoins(message) },
+	})
+	for _, e := range c.Federation.Endpoints {
+		l.Endpoints[e.Profile] = e.URL
+	}
+	return &l
+}
