@@ -79,16 +79,14 @@ var parts = map[layer]string{
 	services: "cmd/console mesh/proxy server/member/simulated server/secrets/vaultapi",
 	libraries: ofCommandsToo + " " + storeHelpers + " audit/anchor ca/federation cmd/internal/auditwords " +
 		"config/importer config/spireparent mesh/intention secrets/secret secrets/transit server/calls/authn " +
-		"server/cluster/backup " +
-		"store/seal store/seal/lostkey ca/nameconstraint " + identityParts,
+		"server/cluster/backup store/seal store/seal/lostkey ca/nameconstraint " + identityParts,
 	foundation: "agent/hostclock api/pubkeys server/member/firststart",
 }
 
 // Commands use these parts of server too, to read files and to check a machine without a running member.
 const ofCommandsToo = "server/change/manifest server/mesh/simulate " + checkParts
 
-const checkParts = "server/checks/finding server/checks/kubesettings server/checks/memberfiles " +
-	"server/checks/place"
+const checkParts = "server/checks/finding server/checks/kubesettings server/checks/memberfiles server/checks/place"
 
 const identityParts = "identity/epoch identity/origin identity/revocation identity/rootcert"
 

@@ -44,16 +44,17 @@ func onlyFor(importers map[string]string) func(from, to string) bool {
 // A graph holds the imports of each package, under all build tags.
 type graph map[string][]string
 
-func importGraph(t *testing.T, withTests bool) graph {
+// importGraph returns the imports that a rule binds.
+func importGraph(t *testing.T, r rule) graph {
 	g := graph{}
 	for _, s := range sources(t) {
-		if !withTests && (s.test || isTestCode(s.pkg)) {
+		if !r.inTests && (s.test || isTestCode(s.pkg)) {
 			continue
 		}
 		externalTest := strings.HasSuffix(s.file.Name.Name, "_test")
 		for _, spec := range s.file.Imports {
 			to, ours := strings.CutPrefix(strings.Trim(spec.Path.Value, `"`), module+"/")
-			exempt := externalTest && ours
+			exempt := externalTest && ours && !r.external
 			if !exempt && !slices.Contains(g[s.pkg], to) {
 				g[s.pkg] = append(g[s.pkg], to)
 			}
@@ -89,7 +90,7 @@ func (r rule) violations(g graph) (found []string) {
 
 func TestLayerRules(t *testing.T) {
 	for _, r := range rules {
-		for _, chain := range r.violations(importGraph(t, r.inTests)) {
+		for _, chain := range r.violations(importGraph(t, r)) {
 			t.Errorf("the import %s breaks the rule %q: %s", chain, r.name, r.reason)
 		}
 	}
@@ -101,7 +102,7 @@ func TestLayerRulesFindPlantedViolations(t *testing.T) {
 			if len(r.planted) == 0 {
 				t.Fatal("the rule has no planted violation, want at least one")
 			}
-			actual := importGraph(t, r.inTests)
+			actual := importGraph(t, r)
 			for _, planted := range r.planted {
 				from, to, _ := strings.Cut(planted, " ")
 				if actual[from] == nil || (isOurs(to) && !exists(to)) {

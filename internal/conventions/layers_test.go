@@ -1,15 +1,12 @@
 package conventions
 
-import (
-	"strings"
-)
-
 // A rule forbids some imports. Our packages are named by their directories, and others by their import paths.
 type rule struct {
 	name     string
 	reason   string
 	forbids  func(from, to string) bool
 	inTests  bool     // the rule also binds test code, but an external test may import any package of ours
+	external bool     // with inTests, the rule binds external tests too
 	linkedBy []string // if set, the rule binds these packages and all that they link
 	planted  []string // violations that the rule must find, each as "importer imported"
 }
@@ -53,14 +50,41 @@ var rules = []rule{
 		},
 	},
 	{
+		name:    "the directories of server are ordered",
+		reason:  "a feature of a member can then be read in its own directory, with only those below it",
+		forbids: breaksFeatureOrder,
+		planted: []string{
+			"server/checks server/access", "server/kube/owncluster server/identities/nodecerts",
+			"server/admin/apply server", "server server/member/datadir",
+		},
+	},
+	{
+		name:    "the services are private to the wiring",
+		reason:  "a part of server could otherwise change the state without authorization and without an audit record",
+		forbids: func(from, to string) bool { return isPrivateToServer(to) && !inServer(from) },
+		planted: []string{"server/member server/change/write", "server/secrets/vaultapi server/secrets/secretcache"},
+	},
+	{
+		name:     "tests keep out of private packages",
+		reason:   "a private package can then change without a look at distant tests",
+		inTests:  true,
+		external: true,
+		forbids:  entersPrivatePackage,
+		planted: []string{
+			"integration/simulation server/change/write",
+			"server/authority/migration server/authority/internal/chaintrial",
+			"server/member/firststart server/member/internal/publish",
+		},
+	},
+	{
 		name:    "the groups of server are ordered",
 		reason:  "a service is tested alone, so it declares an interface that server/wire.go connects",
 		forbids: breaksServerOrder,
 		planted: []string{
 			"server/calls/rpc server/access", "server/access server/change/write",
-			"server/change/write server/admin/adminapi",
-			"server/identities/issuance server/authority", "server/identities/push server/secrets",
-			"server/secrets/transit server",
+			"server/change/write server/admin/adminapi", "server/identities/issuance server/authority",
+			"server/identities/push server/secrets", "server/secrets/transit server",
+			"server/identities/push server/identities/issuance", "server/authority server/authority/migration",
 		},
 	},
 	{
@@ -84,8 +108,7 @@ var rules = []rule{
 
 			"secrets/dblogin": "server server/member server/member/simulated =cmd/internal/admin",
 			"secrets/secret secrets/transit": "server server/member server/secrets/vaultapi server/calls/authn " +
-				"server/change/manifest " +
-				"store secrets workloadapi/secrets cmd " + checkParts,
+				"server/change/manifest store secrets workloadapi/secrets cmd " + checkParts,
 		}),
 		planted: []string{
 			"store store/seal", "server/secrets store/seal", "controller ca", "ca/federation ca",
@@ -99,7 +122,6 @@ var rules = []rule{
 		forbids: onlyFor(map[string]string{
 			"store":                   "server/member",
 			"server":                  "server/member server/member/simulated",
-			"server/internal":         "server",
 			"server/member/simulated": "server/member",
 			"audit":                   "server server/member cmd/internal/auditwords =cmd/internal/admin",
 
@@ -111,10 +133,8 @@ var rules = []rule{
 		}),
 		planted: []string{
 			"cmd/internal/admin store", "cmd/internal/run/kms server/secrets/transit",
-			"server/member server/change/write",
 			"cmd/internal/cli server/member/simulated", "server/admin/adminapi raft",
-			"cmd/console server/cluster/backup",
-			"controller audit", "cmd/internal/admin/client server/member",
+			"cmd/console server/cluster/backup", "controller audit", "cmd/internal/admin/client server/member",
 		},
 	},
 	{
@@ -198,44 +218,4 @@ func leavesCore(from, to string) bool {
 		return !plain && !within(to, "=identity =api api/node =attestor attestor/node internal/keys")
 	}
 	return !plain && !within(to, core)
-}
-
-// The groups of the packages under server/, from the bottom.
-const (
-	serverCalls = iota
-	serverSupport
-	serverChanges
-	serverServices
-	serverCompound
-	serverWiring
-)
-
-func serverGroup(pkg string) int {
-	name := strings.TrimPrefix(strings.TrimPrefix(pkg, "server/"), "internal/")
-	switch {
-	case strings.Contains(name, "/internal/"): // a service's own package
-		return serverServices
-	case within(name, "rpc mtls peers skipmembers crosscert state"):
-		return serverCalls
-	case within(name, "access clock usage holders copies worked refused checks logsearch nodenames nodecerts"),
-		within(name, "dependencies distinct rootban entrydigest defaultid"):
-		return serverSupport
-	case within(name, "view effects write gather presence dataloss joined"):
-		return serverChanges
-	case within(name, "secrets databases transit acmeaccounts apply insight inuse kubedrift"):
-		return serverCompound
-	case name == "server":
-		return serverWiring
-	}
-	return serverServices
-}
-
-func breaksServerOrder(from, to string) bool {
-	if !inServer(from) || !inServer(to) || under(to, from) {
-		return false
-	}
-	if serverGroup(from) == serverServices {
-		return serverGroup(to) >= serverServices
-	}
-	return serverGroup(to) > serverGroup(from)
 }
