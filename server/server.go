@@ -1,4 +1,4 @@
-// Package server assembles the services of one member, which are its subpackages (docs/dev/ARCHITECTURE.md). It wires
+// Package server assembles the services of one member, which lie below it (docs/dev/ARCHITECTURE.md). It wires
 // them (wire.go), runs them and passes them the changes of the state (server.go), runs the leader's loops (leader.go),
 // combines their health (ready.go), and lists their checks (checks.go).
 //

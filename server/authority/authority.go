@@ -1,6 +1,10 @@
 // Package authority manages the trust domain's signing authorities. The leader creates them (authorities.go), rotates
 // them (rotate.go) once the gates allow it (gate.go), and renews them under an upstream (plan.go). Any member
 // serves operators (admin.go, steps.go) and downstream clusters (downstream.go).
+//
+// The gates read three subpackages: presence knows who is connected, livesvids what is still valid under an authority,
+// and rollout whom a new root has reached. Packages downstreams and migration serve downstream clusters and the move
+// from SPIRE.
 package authority
 
 import (

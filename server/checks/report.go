@@ -1,5 +1,9 @@
 // Package checks collects what the services report to an operator: the findings of countersign check, and the effects
 // of a previewed change.
+//
+// A check lives beside the code that it examines. The subpackages have the parts of a finding (finding, place), the
+// checks that commands run too (memberfiles, kubesettings), the findings about outside services (dependencies), and the
+// memory of what has lately worked or failed (recentuse, failures).
 package checks
 
 import (

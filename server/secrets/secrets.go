@@ -1,6 +1,9 @@
 // Package secrets hands secrets to the workloads that policies name, and lets admins manage both. Start reading at
 // read.go, which lists the steps. broker.go serves agents and pods, changes.go tells agents when to ask again, and
 // admin.go, policies.go and uses.go serve admins. Package access enforces the guard.
+//
+// The subpackages databases and transit build on this one, and vaultapi serves Vault's clients. Packages secretcache
+// and secretholders follow the copies that agents keep.
 package secrets
 
 import (
