@@ -63,6 +63,11 @@ func newCluster(c *config.Server) (datadir.Origin, error) {
 	if err := errors.Join(kubesettings.Check(c), sealkey.CheckNewSchedule(c)); err != nil {
 		return datadir.Origin{}, fmt.Errorf("%w: %w", errCannotBootstrap, err)
 	}
+	return newOrigin()
+}
+
+// newOrigin is newCluster without the checks of the configuration.
+func newOrigin() (datadir.Origin, error) {
 	keyring, err := seal.NewKeyring()
 	return datadir.Origin{Keyring: keyring, Bootstrap: true}, err
 }

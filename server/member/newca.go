@@ -309,8 +309,8 @@ func (m *member) checkNewCA(ctx context.Context) error {
 // the lock was released after awaitFirstStart. If the member has waited for its seal key since, its peers and its
 // backups may have returned meanwhile, so it repeats every check.
 func (m *member) createCluster(ctx context.Context, hasWaited bool) (datadir.Origin, error) {
-	if m.development {
-		return newCluster(m.c)
+	if m.development { // its generated settings have a schedule without a backup key, because the CA is disposable
+		return newOrigin()
 	}
 	if hasWaited {
 		if err := m.checkNewCA(ctx); err != nil {
