@@ -99,8 +99,11 @@ func (k *kind[T]) match(ctx context.Context, x *run, records []manifest.Record) 
 func (m *matcher[T]) admit(n int) error {
 	x := m.x
 	if m.most > 0 && n > m.most {
-		x.faultf("", "%d %s would change, but the limit is %d at once. Apply the files in parts, without --prune",
-			n, m.file().Name, m.most)
+		advice := "Make the changes in smaller parts"
+		if x.options.Prune { // each part would delete the records of the others
+			advice += ", without --prune"
+		}
+		x.faultf("", "%d %s would change, but the limit is %d at once. %s", n, m.file().Name, m.most, advice)
 		return x.refusal()
 	}
 	if len(x.changes)+n > txn.MaxSteps {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"math"
 	"strconv"
+	"strings"
 	"testing"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -58,6 +59,22 @@ func TestChangesAreCountedBeforeTheyAreMade(t *testing.T) {
 		if !errors.Is(err, row.want) || normalized != row.wantNormalized || changes != row.wantChanges {
 			t.Errorf("%s: got %v after %d records and %d changes, want %v after %d and %d",
 				row.name, err, normalized, changes, row.want, row.wantNormalized, row.wantChanges)
+		}
+	}
+}
+
+// "intention create -f" meets this limit too, and has no --prune.
+func TestLimitOfAKindNamesPruneOnlyIfItIsSet(t *testing.T) {
+	for prune, want := range map[bool]string{false: "in smaller parts", true: "in smaller parts, without --prune"} {
+		x := &run{options: &adminv1.ApplyOptions{Prune: prune}}
+		m := &matcher[identity.Intention]{kind: intentions(), x: x}
+
+		err := m.admit(maxIntentionChanges + 1)
+		if !errors.Is(err, identity.ErrInvalid) {
+			t.Errorf("prune %t: got %v, want a refusal of the input", prune, err)
+		}
+		if len(x.faults) != 1 || !strings.HasSuffix(x.faults[0], want) {
+			t.Errorf("prune %t: got the faults %q, want one that ends with %q", prune, x.faults, want)
 		}
 	}
 }
