@@ -15,6 +15,10 @@ func TestFindAnyTellsMissingFromUnreadable(t *testing.T) {
 	s, dir := standin.New(t), t.TempDir()
 	proxy := httptest.NewTLSServer(http.NotFoundHandler()) // it has the same certificate
 	defer proxy.Close()
+	page := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = w.Write([]byte("<html><body>Down for maintenance</body></html>"))
+	}))
+	defer page.Close()
 	credentials, absent := filepath.Join(dir, "credentials"), filepath.Join(dir, "absent")
 	text := "aws_access_key_id=" + standin.ID + "\naws_secret_access_key=x\n"
 	if err := os.WriteFile(credentials, []byte(text), 0o600); err != nil {
@@ -32,6 +36,7 @@ func TestFindAnyTellsMissingFromUnreadable(t *testing.T) {
 		"an empty bucket":     {existing, credentials, s.CAFile, false},
 		"a missing bucket":    {bucketAt("other", s.URL), credentials, s.CAFile, false},
 		"a proxy's 404":       {bucketAt(standin.Name, proxy.URL), credentials, s.CAFile, true},
+		"a proxy's own page":  {bucketAt(standin.Name, page.URL), credentials, s.CAFile, true},
 		"missing credentials": {existing, absent, s.CAFile, true},
 		"missing roots":       {existing, credentials, absent, true},
 	} {

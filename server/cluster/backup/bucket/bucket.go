@@ -3,6 +3,7 @@
 package bucket
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -87,7 +88,7 @@ func newOver(transport http.RoundTripper, u *url.URL, c Config) (*Bucket, error)
 	creds := credentials.New(&keyProvider{key: c.Key})
 	core, err := minio.NewCore(u.Host, &minio.Options{
 		Creds: creds, Secure: u.Scheme == "https", Region: c.Region, MaxRetries: tries,
-		Transport: limitedTransport{regionalTransport{transport, c.Region, creds}},
+		Transport: listingTransport{limitedTransport{regionalTransport{transport, c.Region, creds}}},
 	})
 	if err != nil {
 		return nil, fmt.Errorf("%w: bucket %s at %s: %v", identity.ErrInvalid, c.Name, c.Endpoint, err)
@@ -123,6 +124,29 @@ func (s limitedTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 		}{io.LimitReader(res.Body, partBytes+1), res.Body}
 	}
 	return res, err
+}
+
+// listingTransport rejects a successful answer to a listing that is no listing. The library takes any XML for an empty
+// bucket, also the page that a proxy serves during an outage, and a new member would then create a second CA.
+type listingTransport struct{ http.RoundTripper }
+
+func (s listingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	res, err := s.RoundTripper.RoundTrip(r)
+	if err != nil || res.StatusCode != http.StatusOK || !r.URL.Query().Has("list-type") {
+		return res, err
+	}
+	defer res.Body.Close()
+	body, err := io.ReadAll(res.Body)
+	if err != nil {
+		return nil, err
+	}
+
+	// Either element will do, so that a service which imitates S3 only roughly keeps working.
+	if !bytes.Contains(body, []byte("ListBucketResult")) && !bytes.Contains(body, []byte("IsTruncated")) {
+		return nil, errors.New("the answer is not an S3 listing. Check the endpoint, and any proxy in front of it")
+	}
+	res.Body = io.NopCloser(bytes.NewReader(body))
+	return res, nil
 }
 
 // List returns the names of the files directly under the prefix, and those of longer prefixes, which end in "/".
