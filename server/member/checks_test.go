@@ -157,17 +157,17 @@ func TestPreflightKnowsWhetherTheBuildHasPKCS11(t *testing.T) {
 	}
 }
 
-func TestPreflightDoubtsAnUnknownSchemeOfTheAuthoritysKey(t *testing.T) {
+func TestPreflightReportsAnUnknownSchemeOfTheAuthoritysKey(t *testing.T) {
 	for uri, want := range map[string]bool{
 		"vault:transit/k": true, "gcpkms:k": true, "PKCS11:object=k": true,
 		"": false, "pkcs11:object=k": false, "awskms:key-id=k": false, "cloudkms:k": false, "azurekms:name=k": false,
 	} {
 		c := testConfig(t)
 		c.CA.Key, c.CA.OldKeys = uri, []string{uri}
-		_, doubts := Preflight(t.Context(), c, func(string) error { return nil })
-		for _, setting := range []string{"ca.key", "ca.old_keys"} {
-			if got := strings.Contains(fmt.Sprint(doubts), setting+": unknown key URI scheme"); got != want {
-				t.Errorf("%s %q: the doubts are %v, want one about the scheme: %v", setting, uri, doubts, want)
+		faults, doubts := Preflight(t.Context(), c, func(string) error { return nil })
+		for setting, found := range map[string][]error{"ca.key": faults, "ca.old_keys": doubts} {
+			if got := strings.Contains(fmt.Sprint(found), setting+": unknown key URI scheme"); got != want {
+				t.Errorf("%s %q: got %v, want an error about the scheme: %v", setting, uri, found, want)
 			}
 		}
 	}

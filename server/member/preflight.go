@@ -87,12 +87,11 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 		}
 		report("a new CA", sealkey.CheckNewSchedule(c))
 	}
-	doubt("ca.key", preflightKeyScheme(c.CA.Key))
+	note("ca.key", preflightSigningKey(c.CA.Key))
 	for _, uri := range c.CA.OldKeys {
 		doubt("ca.old_keys", preflightKeyScheme(uri))
 	}
 	if strings.HasPrefix(c.CA.Key, "pkcs11:") {
-		note("ca.key", hsm.Available())
 		doubt("ca.key", preflightToken(c.CA.Key))
 	}
 	return faults, doubts
@@ -138,6 +137,14 @@ func preflightKeyScheme(uri string) error {
 		return fmt.Errorf("%w. The member cannot sign with this key", err)
 	}
 	return nil
+}
+
+// preflightSigningKey refuses the URI of a key with which this program can sign on no machine.
+func preflightSigningKey(uri string) error {
+	if strings.HasPrefix(uri, "pkcs11:") {
+		return hsm.Available()
+	}
+	return preflightKeyScheme(uri)
 }
 
 // preflightToken finds the module of a PKCS#11 URI, and reads its PIN as a login would.

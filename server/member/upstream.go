@@ -1,6 +1,7 @@
 package member
 
 import (
+	"cmp"
 	"context"
 	"crypto"
 	"fmt"
@@ -66,7 +67,7 @@ func (m *member) upstream(ctx context.Context) (authority.Upstream, error) {
 
 func (m *member) openUpstreamKey(ctx context.Context, uri string, public crypto.PublicKey) (crypto.Signer, error) {
 	if dryrun.Active(ctx) {
-		return nil, dryrun.ErrStopped
+		return nil, cmp.Or(preflightSigningKey(uri), dryrun.ErrStopped)
 	}
 	key, err := m.openSigner(ctx, uri, public)
 	if err != nil {
