@@ -3,6 +3,7 @@ package setup
 import (
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -11,6 +12,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/member/firststart"
 )
 
@@ -37,6 +39,22 @@ func (a *Answers) grantFirstStart() error {
 		return err
 	}
 	return firststart.Write(a.dataDir(), firststart.Note{State: firststart.Granted, At: time.Now()})
+}
+
+// adviseFirstStart says what grantFirstStart has allowed.
+func (a *Answers) adviseFirstStart(out io.Writer) {
+	if note, _ := firststart.Read(a.dataDir()); note.ShowsEarlierCA() {
+		fmt.Fprintf(out, "\nThe member will wait and not create a new CA, because %s.\nTo go on, see "+
+			"docs/operate/cluster.md#a-member-has-lost-its-data.\n", note.Objection(time.Now()))
+		return
+	}
+
+	if a.Production {
+		fmt.Fprintln(out, "\nThe first start creates a new CA. If you are restoring a backup, first run:"+
+			"\n\n  countersign backup restore DIR -c", shellword.Quote(a.service().file))
+	}
+	fmt.Fprintln(out, "\nStart the member within an hour. After that, it waits for \"countersign server "+
+		"allow-new-ca\".")
 }
 
 // makeDataDir creates a missing data directory for the member's user. It leaves an existing one as it is.

@@ -68,6 +68,12 @@ func TestNewSettingsReplaceOnlyAnExpiredGrant(t *testing.T) {
 		if note, err := firststart.Read(s.DataDir); err != nil || note.State != want {
 			t.Errorf("expired %t: the note is %+v, %v, want the state %s", expired, note, err, want)
 		}
+
+		var advice strings.Builder
+		s.adviseFirstStart(&advice)
+		if promised := strings.Contains(advice.String(), "within an hour"); promised != expired {
+			t.Errorf("with the state %s, init advises: %s", want, &advice)
+		}
 	}
 }
 

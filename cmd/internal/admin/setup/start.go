@@ -106,13 +106,8 @@ func (a *Answers) abandonStart(ctx context.Context, err error, outcome string) e
 // adviseStart says how to start the service without --start.
 func (a *Answers) adviseStart(out io.Writer) {
 	s := a.service()
-	if a.Production && a.Role == RoleFirst && !a.found.configured {
-		fmt.Fprintln(out, "\nThe first start creates a new CA. If you are restoring a backup, first run:"+
-			"\n\n  countersign backup restore DIR -c", shellword.Quote(s.file))
-	}
 	if a.Role == RoleFirst && !a.found.configured {
-		fmt.Fprintln(out, "\nStart the member within an hour. After that, it waits for \"countersign server "+
-			"allow-new-ca\".")
+		a.adviseFirstStart(out)
 	}
 	if a.Production && a.packagedUser() != nil {
 		fmt.Fprintln(out, "\nTo start the service and its timers, repeat this command with --ensure and --start.")
