@@ -82,6 +82,7 @@ func TestSealKeyRejected(t *testing.T) {
 		{sealSettings("{key: '" + keyOnVolume + "'}"), choose},
 		{sealSettings("{key: 'file:///var/lib/countersign/k'}"), choose},
 		{sealSettings("{key: 'file:/var/x/..//lib/%63ountersign/k'}"), choose},
+		{sealSettings("{key: 'file:/run/kek'}"), "a pod loses"},
 		{"seal: {keySecret: s, onVolume: true}", "but seal.keySecret names"},
 		{"seal: {onVolume: true}\n" + sealSettings("{key: 'transit:t/k'}"), "but members.config.seal.key names"},
 		{secret + sealSettings("{key: 'transit:t/k'}"), "both set"},
