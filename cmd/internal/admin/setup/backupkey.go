@@ -52,7 +52,7 @@ func (a *Answers) planBackupKey() (err error) {
 
 	joinsWithoutKey := a.Role == RoleJoin && inCluster == ""
 	if joinsWithoutKey && a.Production && !a.found.configured && p.settings.backupKey == "" {
-		// The cluster may still roll back to a release that knows only this file.
+		// The cluster has no key to give, and the member's scheduled backups need one.
 		p.settings.backupKey = keyURI(filepath.Join(a.Dir, "backup.key"))
 		if err := a.checkNewSettings(); err != nil {
 			return err
