@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -32,7 +33,8 @@ type broker struct {
 	mu     sync.Mutex
 	values map[string]string // nil: it is away
 	asked  int
-	lease  string // a login that still counts
+	lease  string   // a login that still counts
+	ids    []string // of all workloads that it has identified
 
 	receipts bool   // the values come with receipts
 	ended    string // the value whose version has been destroyed
@@ -46,7 +48,16 @@ func (b *broker) Identify(ctx context.Context, attest attestor.Func) (string, *i
 		return "", nil, err
 	}
 	u, err := b.source.Current(ctx, attest)
-	return w.Key, u, err
+	if err != nil {
+		return "", nil, err
+	}
+
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, svid := range u.SVIDs {
+		b.ids = append(b.ids, svid.ID.String())
+	}
+	return w.Key, u, nil
 }
 
 func (b *broker) Ask(ctx context.Context, _ attestor.Func, _ uint64, _ bool, _ time.Duration,
@@ -72,6 +83,7 @@ func (b *broker) Invoke(_ context.Context, _ string, in, out any, _ ...grpc.Call
 	defer b.mu.Unlock()
 	b.asked++
 	name, resp := in.(*secretv1.ReadSecretRequest).Get.Name, out.(*secretv1.ReadSecretResponse)
+	resp.Readers = slices.Clone(b.ids)
 	if b.values == nil {
 		return identity.ErrUnavailable
 	} else if have := in.(*secretv1.ReadSecretRequest).Have; have != "" && have == b.lease {

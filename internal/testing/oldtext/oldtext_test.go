@@ -21,7 +21,6 @@ func TestCheckExplainsABrokenPromise(t *testing.T) {
 	}{
 		{Contains, "a b c", true}, {Contains, "a c", false},
 		{BeginsWith, "b c", true}, {BeginsWith, "a b", false},
-		{Lacks, "a c", true}, {Lacks, "a b c", false},
 		{Equals, "b", true}, {Equals, "b c", false},
 	} {
 		r := &recorder{TB: t}

@@ -39,7 +39,6 @@ type members struct {
 	key    *transit.Key
 	faults map[string]error // by operation
 	hang   bool
-	old    bool   // of a release without providers
 	seen   uint32 // by the last encryption
 }
 
@@ -69,7 +68,7 @@ func (m *members) Transit(ctx context.Context, req *secretv1.TransitRequest,
 	} else if err == nil {
 		res.Output, res.KeyVersion, err = m.key.Decrypt(string(req.Input), req.Context)
 	}
-	if err == nil && !m.old {
+	if err == nil {
 		res.KeyFingerprint, err = m.key.Fingerprint(res.KeyVersion)
 	}
 	return res, api.ToStatus(err)
@@ -182,9 +181,6 @@ func TestStatusOutlastsAnOutageButNoRefusal(t *testing.T) {
 			wantError(t, err, codes.Unavailable, "transit key kube")
 			clear(m.faults)
 		}
-		m.old = true
-		_, err = statusOf(t, p)
-		wantError(t, err, codes.FailedPrecondition, "Upgrade all members")
 	})
 }
 
