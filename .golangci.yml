@@ -23,6 +23,8 @@ linters:
   settings:
     errorlint:
       errorf: false # %v is how an error keeps its cause from deciding the caller's status code
+    modernize: # .ci/lint enables it
+      disable: [embedlit] # a literal of a Config is clearer with the names of its embedded groups
     staticcheck: # the defaults of the staticcheck command
       checks: [all, -QF*, -SA9003, -ST1000, -ST1003, -ST1016, -ST1020, -ST1021, -ST1022, -ST1023]
   exclusions:

@@ -40,7 +40,7 @@ func TestSealKeyChoices(t *testing.T) {
 		settings := into[corev1.ConfigMap](t, got["ConfigMap/countersign"]).Data["server.yaml"]
 		c, err := config.ParseServer("server.yaml", []byte(settings+"\nname: countersign-0\n"))
 		if err != nil {
-			t.Fatalf("%s: %v", text, err)
+			t.Fatalf("parsing the settings for %s: %v", text, err)
 		}
 		if c.Seal.Key != want || c.Backup.Key != "" {
 			t.Errorf("%s: the keys are %q and %q, want %q and no backup key", text, c.Seal.Key, c.Backup.Key, want)

@@ -27,7 +27,7 @@ func TestIntentionForPartnerNeedsFederatingDestination(t *testing.T) {
 		{"partner.org", "/svc/api", "allow", false}, {"partner.org", "/svc/*", "allow", false},
 		{"", "/svc/api", "deny", false}, {"", "/planned", "allow", false},
 	} {
-		res, err := world.ApplyWorld{w.SecretsWorld, w.Root}.Send(fmt.Sprintf(file, c.partners, c.to, c.action),
+		res, err := w.ApplyingOver(w.Root).Send(fmt.Sprintf(file, c.partners, c.to, c.action),
 			&world.ApplyOptions{}, true)
 		if err != nil || strings.Contains(res.String(), "--federates-with") != c.warns {
 			t.Errorf("%+v: got %v, %v", c, res, err)

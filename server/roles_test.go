@@ -117,8 +117,8 @@ func TestEveryRPCByEveryRole(t *testing.T) {
 					t.Errorf("%s by %s on a connection for admins: %v", r.Method, name, err)
 				}
 			case name == "as h2":
-				if code == codes.OK && !strings.HasSuffix(r.Method, "Health/Check") ||
-					code != codes.OK && code != codes.Unimplemented && code != codes.PermissionDenied {
+				if (code == codes.OK && !strings.HasSuffix(r.Method, "Health/Check")) ||
+					(code != codes.OK && code != codes.Unimplemented && code != codes.PermissionDenied) {
 					t.Errorf("%s on a connection that is not for admins: %v", r.Method, err)
 				}
 			case name == "" || name == "by name":

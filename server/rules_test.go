@@ -177,8 +177,10 @@ func TestAgentsThatAreRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	methods := []world.ServedRPC{
-		{"/countersign.node.v1.Node/Renew", false}, {"/countersign.node.v1.Node/Sync", true},
-		{"/countersign.workload.v1.Workload/IssueX509", false}, {"/countersign.workload.v1.Workload/IssueJWT", false},
+		{Method: "/countersign.node.v1.Node/Renew"},
+		{Method: "/countersign.node.v1.Node/Sync", Streaming: true},
+		{Method: "/countersign.workload.v1.Workload/IssueX509"},
+		{Method: "/countersign.workload.v1.Workload/IssueJWT"},
 	}
 	check := func(name string, cert *tls.Certificate, code codes.Code, word string) {
 		t.Helper()
@@ -214,7 +216,8 @@ func TestGuestsAreRateLimited(t *testing.T) {
 	servertest.WantCode(t, world.Try(t, conn, r), codes.ResourceExhausted, "too many calls")
 	servertest.WantCode(t, world.Try(t, conn, world.ServedRPC{Method: "/countersign.member.v1.Member/Join"}),
 		codes.ResourceExhausted)
-	servertest.WantCode(t, world.Try(t, conn, world.ServedRPC{"/countersign.node.v1.Node/Attest", true}),
+	attest := world.ServedRPC{Method: "/countersign.node.v1.Node/Attest", Streaming: true}
+	servertest.WantCode(t, world.Try(t, conn, attest),
 		codes.ResourceExhausted)
 	// Agents are not strangers, even from the same address.
 	servertest.WantCode(t, world.Try(t, w.Dial(t, cert), r), codes.InvalidArgument, "no requests")

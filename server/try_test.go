@@ -24,7 +24,7 @@ func tryCall(w world.ApplyWorld, method string, req proto.Message) (*adminv1.Pre
 // Each call is tried, and then made.
 func TestTryIsAsTheCall(t *testing.T) {
 	w := world.NewApplyWorld(t)
-	reader := world.ApplyWorld{w.SecretsWorld, w.AsConn(t, identity.AdminReader)}
+	reader := w.ApplyingOver(w.AsConn(t, identity.AdminReader))
 	binding := &adminv1.PutRoleBindingRequest{
 		Binding: &adminv1.RoleBinding{Name: "b", Provider: "p", Group: "g", Role: "reader"},
 	}
@@ -72,7 +72,7 @@ func TestTryIsAsTheCall(t *testing.T) {
 		}
 		res, err := tryCall(w, method, row.req)
 		if status.Code(err) != row.want || w.State.Revision() != before ||
-			err == nil && strings.Contains(res.Effects[0], "nothing") {
+			(err == nil && strings.Contains(res.Effects[0], "nothing")) {
 			t.Errorf("trying %s: %v, %v, at revision %d after %d", row.method, res, err, w.State.Revision(), before)
 		}
 		if err := w.Conn.Invoke(t.Context(), method, row.req, &adminv1.Empty{}); status.Code(err) != row.want {

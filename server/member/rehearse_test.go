@@ -87,7 +87,7 @@ func TestRehearsalIsAlone(t *testing.T) {
 	must := func(doing string, err error) {
 		t.Helper()
 		if err != nil {
-			t.Fatalf("%s: %v", doing, err)
+			t.Fatalf("%s failed: %v", doing, err)
 		}
 	}
 	listen := func() net.Listener {

@@ -195,7 +195,8 @@ func TestSecretWritesAndLists(t *testing.T) {
 				}
 			})
 		}
-		if writers.Wait(); won.Load() != want {
+		writers.Wait()
+		if won.Load() != want {
 			t.Errorf("%d writers succeeded, want %d", won.Load(), want)
 		}
 	}
@@ -227,7 +228,8 @@ func TestSecretChanges(t *testing.T) {
 	next := func(want ...string) {
 		t.Helper()
 		got, err := stream.Recv()
-		if slices.Sort(got.GetNames()); err != nil || !slices.Equal(got.Names, want) {
+		slices.Sort(got.GetNames())
+		if err != nil || !slices.Equal(got.Names, want) {
 			t.Fatalf("told of %v, %v; want %v", got, err, want)
 		}
 	}
@@ -334,7 +336,7 @@ func TestGuardedSecrets(t *testing.T) {
 				service+c.method, c.req, &adminv1.Empty{})
 		}
 		if err != nil {
-			t.Errorf("%s %v: %v", c.method, c.req, err)
+			t.Errorf("%s %v failed: %v", c.method, c.req, err)
 		}
 	}
 

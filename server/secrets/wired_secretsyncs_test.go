@@ -32,7 +32,8 @@ func TestAControllerReadsForASync(t *testing.T) {
 	w.WantDenied(servertest.ErrOf(read("shop", "shop/key", "")), "no policy")
 	w.Policy("shop/ /ns/* read")
 	got, err := read("shop", "shop/key", "")
-	if w.OK(nil, err); string(got.Value) != "shop" {
+	w.OK(nil, err)
+	if string(got.Value) != "shop" {
 		t.Errorf("got %v", got)
 	}
 	if again, err := read("shop", "shop/key", got.Id); err != nil || len(again.Value) != 0 {

@@ -211,7 +211,8 @@ func (s *Service) serve(ctx context.Context, stream applyStream, memory *lease, 
 		return err
 	}
 	// A caller who has gone away does not turn a change that was made into a failure on the record.
-	if sendErr := send(stream, answer); err == nil && answer.Revision == 0 {
+	sendErr := send(stream, answer)
+	if err == nil && answer.Revision == 0 {
 		return sendErr
 	}
 	return err

@@ -133,7 +133,7 @@ func TestApplyIsAtomicAndSerializable(t *testing.T) {
 	}
 	w.Apply(files[0], world.Pruning())
 	check := func() {
-		if n := len(w.State.IntentionsTo(world.SecretsTD + "/db")); n != 2 && n != 4 ||
+		if n := len(w.State.IntentionsTo(world.SecretsTD + "/db")); (n != 2 && n != 4) ||
 			slices.Contains(calls(w, world.SecretsTD+"/bad", world.SecretsTD+"/db"), true) ||
 			slices.Contains(calls(w, world.SecretsTD+"/good", world.SecretsTD+"/db"), false) {
 			t.Errorf("a state between the files, with %d rules", n)
@@ -178,7 +178,7 @@ func TestApplyIsSafeToRepeat(t *testing.T) {
 	})
 	res, err := w.Send(strings.Replace(file, "k8s:ns:a", "k8s:ns:a, hint: x", 1), world.Pruning(), false)
 	if err != nil || len(res.Changes) != 1 || res.Changes[0].Change != "create" {
-		t.Fatalf("%v, %v", res, err)
+		t.Fatalf("got %v, %v; want one creation", res, err)
 	}
 }
 
@@ -191,7 +191,7 @@ secret_policies: {prefix: pay/, id: '@/vault', can: read, guarded: true}
 identity_providers: {name: ci, issuer: https://ci.example.org, jwks: %q}
 kube_clusters: {name: edge, issuer: https://edge.example.org, jwks: %[1]q, default_id: none}
 `, idptest.New(t).JWKS())
-	op, needsSecurity := world.ApplyWorld{w.SecretsWorld, w.AsConn(t, identity.AdminOperator)},
+	op, needsSecurity := w.ApplyingOver(w.AsConn(t, identity.AdminOperator)),
 		"needs the role security"
 	refuses(op, trust, world.Pruning(), codes.PermissionDenied, "f:6:16: ", "f:5:21: ", "f:2:3: ", "f:4:18: ")
 	if len(w.Audit.Find("admin.add_provider", audit.Refused)) != 1 {
@@ -327,7 +327,7 @@ func TestApplyRecordsEachChange(t *testing.T) {
 	for action, want := range map[audit.Action]int{"admin.create_intention": 1, "admin.set_secret_policy": 2} {
 		for _, outcome := range []audit.Outcome{audit.Attempted, audit.OK} {
 			found := slices.DeleteFunc(w.Audit.Find(action, outcome), func(e audit.Event) bool {
-				return e.RequestID != call || len(e.Subjects) < 2 || outcome == audit.OK && e.Revision != res.Revision
+				return e.RequestID != call || len(e.Subjects) < 2 || (outcome == audit.OK && e.Revision != res.Revision)
 			})
 			if len(found) != want {
 				t.Errorf("%d records %s %s in %s", len(found), action, outcome, w.Audit.Text())
@@ -340,7 +340,8 @@ func TestApplyRecordsEachChange(t *testing.T) {
 		w.Audit.Before = func(audit.Event) { w.Audit.Deaf = identity.ErrUnavailable } // after that of the call
 	})
 	_, err = w.Send("entries: {spiffe_id: '@/a', selectors: k8s:ns:a}", world.Pruning(), false, "guard-removed")
-	if servertest.WantCode(t, err, codes.Unavailable); w.State.Counts() != before {
+	servertest.WantCode(t, err, codes.Unavailable)
+	if w.State.Counts() != before {
 		t.Error("a change was made without a record")
 	}
 }

@@ -46,8 +46,8 @@ func newHookedApplyWorld(t *testing.T, edits ...func(*server.Config)) (world.App
 	w := world.New(t, append(edits, func(c *server.Config) {
 		state.WatchedState, c.State = c.State.(world.WatchedState), state
 	})...).Start(t)
-	return world.ApplyWorld{&world.SecretsWorld{T: t, World: w}, world.DialWith(t, w.Socket,
-		insecure.NewCredentials())}, state
+	return (&world.SecretsWorld{T: t, World: w}).ApplyingOver(world.DialWith(t, w.Socket,
+		insecure.NewCredentials())), state
 }
 
 const oneAllow = "intentions: [{from: '@/a', to: '@/b', action: allow}]"

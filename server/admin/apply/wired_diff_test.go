@@ -24,14 +24,14 @@ import (
 )
 
 func as(w world.ApplyWorld, role identity.AdminRole) world.ApplyWorld {
-	return world.ApplyWorld{w.SecretsWorld, w.AsConn(w.T, role)}
+	return w.ApplyingOver(w.AsConn(w.T, role))
 }
 
 func diff(w world.ApplyWorld, text string, o *world.ApplyOptions) *adminv1.ApplyResponse {
 	w.T.Helper()
 	res, err := w.Send(text, o, true)
 	if err != nil {
-		w.T.Fatalf("%v: %q", err, res.GetFaults())
+		w.T.Fatalf("the diff failed with %v: %q", err, res.GetFaults())
 	}
 	return res
 }

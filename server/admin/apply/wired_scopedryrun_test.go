@@ -32,7 +32,7 @@ func TestPruneWarnsOfFilesThatDeclareTheirScope(t *testing.T) {
 		"all teams":          {teamFile("mail") + teamFile("bank"), false},
 		"a team is replaced": {teamFile("mail") + teamFile("news"), false},
 	} {
-		res, err := world.ApplyWorld{w.SecretsWorld, w.Root}.Send(c.files, world.Pruning(), true)
+		res, err := w.ApplyingOver(w.Root).Send(c.files, world.Pruning(), true)
 		if err != nil || strings.Contains(res.String(), "prune-crosses-scopes") != c.warns {
 			t.Errorf("%s: got %v, %v; want the warning: %t", name, res, err, c.warns)
 		}
@@ -69,7 +69,7 @@ func TestDryRunOfApplyAgreesForAllRoles(t *testing.T) {
 		}
 	}
 	for _, groups := range combinations[1:] {
-		who := world.ApplyWorld{w.SecretsWorld, w.DialAdmin(t, w.MustLogIn(world.Claims{"groups": groups}))}
+		who := w.ApplyingOver(w.DialAdmin(t, w.MustLogIn(world.Claims{"groups": groups})))
 		for _, c := range [][2]string{{added, "git"}, {ours + theirs, "git"}, {theirs, "git@payroll"}} {
 			w.OK(w.ApplyAs(w.Root, "intentions:\n"+ours+theirs, world.Pruning()))
 			file, options := "intentions:\n"+c[0], &world.ApplyOptions{Owner: c[1], Prune: true}

@@ -211,7 +211,7 @@ func grantsIn(state Reader) grants {
 // adminsOf names the records that give a role in the scope, and those that gave one in an earlier scope of its name.
 func (all grants) adminsOf(s *identity.Scope) (admins, ended []string) {
 	add := func(since uint64, text string) {
-		if since == 0 || s.Since != 0 && scope.Stands(s, since) { // zero: it is not stored yet
+		if since == 0 || (s.Since != 0 && scope.Stands(s, since)) { // zero: it is not stored yet
 			admins = append(admins, text)
 		} else {
 			ended = append(ended, text)

@@ -103,7 +103,8 @@ func callWith(t *testing.T, conn *grpc.ClientConn, r world.ServedRPC, value stri
 		} else if err != nil {
 			return answers, err
 		}
-		if answers += prototext.Format(resp); strings.Contains(r.Method, "Watch") {
+		answers += prototext.Format(resp)
+		if strings.Contains(r.Method, "Watch") {
 			return answers, nil
 		}
 	}
@@ -129,7 +130,7 @@ func TestEveryRPCByAScopedAdmin(t *testing.T) {
 		if scoped != slices.Contains(listed, short) {
 			t.Errorf("%s has a rule: %v", short, scoped)
 		}
-		if r.Streaming && (rule.Ask != nil || rule.Unary != nil) || !r.Streaming && rule.Stream != nil {
+		if (r.Streaming && (rule.Ask != nil || rule.Unary != nil)) || (!r.Streaming && rule.Stream != nil) {
 			t.Errorf("%s has a rule of the wrong form, which would not run", short)
 		}
 		if rpc.RowOf(r.Method).Role != identity.AdminReader {
@@ -220,7 +221,8 @@ func TestScopedRoleEndsWithItsScope(t *testing.T) {
 	each(codes.PermissionDenied, "not within the scope's secrets")
 
 	deleted, err := w.Scopes.DeleteScope(t.Context(), &adminv1.ScopeRequest{Name: "shop"})
-	if w.OK(deleted, err); !strings.Contains(fmt.Sprint(deleted.Warnings), "role binding shop") {
+	w.OK(deleted, err)
+	if !strings.Contains(fmt.Sprint(deleted.Warnings), "role binding shop") {
 		t.Errorf("the deletion says %v", deleted)
 	}
 	each(codes.PermissionDenied, "scope shop was deleted")

@@ -112,7 +112,7 @@ func (d dice) change(conn *grpc.ClientConn) (what string, err error) {
 	case "delete account":
 		_, err = accounts.DeleteACMEAccount(ctx, &adminv1.DeleteACMEAccountRequest{Name: name})
 	case "apply":
-		_, err = world.ApplyWorld{d.SecretsWorld, conn}.Send(file, world.Pruning(), false, all...)
+		_, err = d.ApplyingOver(conn).Send(file, world.Pruning(), false, all...)
 	}
 	return what, err
 }
@@ -261,7 +261,7 @@ func TestScopedWriteEndsWithItsScope(t *testing.T) {
 // Only the first step of an apply requires the scope, and that ends all of them.
 func TestScopedApplyEndsWithItsScope(t *testing.T) {
 	w := world.NewScopeWorld(t)
-	shop := world.ApplyWorld{w.SecretsWorld, w.AsScoped("operator@shop")}
+	shop := w.ApplyingOver(w.AsScoped("operator@shop"))
 	deleteShopAtNextWrite(w)
 	res, err := shop.Send("entries:\n- {spiffe_id: '@/ns/shop/a', selectors: k8s:ns:shop}\n"+
 		"- {spiffe_id: '@/ns/shop/b', selectors: k8s:ns:shop}", &world.ApplyOptions{}, false)
@@ -296,7 +296,8 @@ func TestScopedWarningsAreAboutTheScope(t *testing.T) {
 	}))
 	shop := w.AsScoped("operator@shop")
 	found, err := adminv1.NewCheckupClient(shop).Examine(t.Context(), &adminv1.ExamineRequest{})
-	if w.OK(found, err); len(found.Findings) != 1 || found.Findings[0].Where != "entry last" {
+	w.OK(found, err)
+	if len(found.Findings) != 1 || found.Findings[0].Where != "entry last" {
 		t.Errorf("check finds %v", found)
 	}
 	for _, conn := range []*grpc.ClientConn{w.Root, shop} {
@@ -305,7 +306,8 @@ func TestScopedWarningsAreAboutTheScope(t *testing.T) {
 				From: world.SecretsTD + "/wages/servre", To: world.SecretsTD + "/ns/shop/a", Action: "deny",
 			},
 		})
-		if w.OK(res, err); strings.Contains(res.String(), "/wages/server") != (conn == w.Root) {
+		w.OK(res, err)
+		if strings.Contains(res.String(), "/wages/server") != (conn == w.Root) {
 			t.Errorf("the warnings are %q", res.Warnings)
 		}
 	}
@@ -355,21 +357,20 @@ func TestScopedApply(t *testing.T) {
 	const theirs = "- {spiffe_id: '@/ns/payroll/a', selectors: k8s:ns:payroll}\n"
 	const ours = "- {spiffe_id: '@/ns/shop/a', selectors: k8s:ns:shop}\n"
 	const rule = "intentions: {id: taken, from: '@/ns/payroll/a', to: '@/ns/payroll/b', action: deny}"
-	root, shop := world.ApplyWorld{w.SecretsWorld, w.Root}, world.ApplyWorld{
-		w.SecretsWorld, w.AsScoped("operator@shop"),
-	}
+	root, shop := w.ApplyingOver(w.Root), w.ApplyingOver(w.AsScoped("operator@shop"))
 	w.OK(root.Send("entries:\n"+theirs+ours+rule, world.Pruning(), false))
 
 	// Both teams call their owner git. A person who may also read everything prunes no more.
 	w.Bind("staff", "reader")
 	w.Bind("shop", "operator@shop")
-	person := world.ApplyWorld{w.SecretsWorld, w.DialAdmin(t,
-		w.MustLogIn(world.Claims{"groups": []string{"staff", "shop"}}))}
-	reader := world.ApplyWorld{w.SecretsWorld, w.AsScoped("reader@shop")}
+	person := w.ApplyingOver(w.DialAdmin(t,
+		w.MustLogIn(world.Claims{"groups": []string{"staff", "shop"}})))
+	reader := w.ApplyingOver(w.AsScoped("reader@shop"))
 	const next = "entries: {spiffe_id: '@/ns/shop/b', selectors: k8s:ns:shop}"
 	for _, who := range []world.ApplyWorld{reader, shop, person} {
 		res, err := who.Send(next, world.Pruning(), who != person)
-		if w.OK(res, err); len(res.Changes) != 2 || strings.Contains(res.String(), "payroll") {
+		w.OK(res, err)
+		if len(res.Changes) != 2 || strings.Contains(res.String(), "payroll") {
 			t.Errorf("the changes are %v", res)
 		}
 	}

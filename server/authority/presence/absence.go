@@ -73,7 +73,7 @@ func (s *Service) checkAttendance(ctx context.Context, forget bool) (all bool, e
 	var seen []string
 	for id, p := range c.Parties {
 		a, ok := s.cfg.State.Agent(id)
-		if !ok || a.Banned || !p.Connected && now.Sub(p.Seen) > livesvids.GoneAfter {
+		if !ok || a.Banned || (!p.Connected && now.Sub(p.Seen) > livesvids.GoneAfter) {
 			continue
 		}
 		if now.Sub(times.Later(a.AttestedAt, a.SeenAt)) > s.cfg.ForgetAfter/seenAnew {

@@ -107,6 +107,7 @@ func (s *Server) beginStream(ss grpc.ServerStream, method string) (*openStream, 
 // endStream records how a stream ended, and returns the error for its caller.
 func (s *Server) endStream(o *openStream, err error) error {
 	a := o.record
+	//nolint:errorlint // An error that only wraps a reported one has not been recorded.
 	if _, done := err.(reported); !done && (err != nil || a.row.Mode == AuditChange) {
 		err = errors.Join(err, s.recordOutcome(o.ctx, a, nil, err))
 	}

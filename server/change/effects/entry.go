@@ -350,7 +350,7 @@ func (p *plan) deleteEntry(old *identity.Entry) {
 func (p *plan) loseRole(old, e *identity.Entry) {
 	role := old.Power()
 	keeps := e != nil && e.Power().Includes(role)
-	if role == "" || old.Expired(p.now) || keeps && e.SPIFFEID == old.SPIFFEID {
+	if role == "" || old.Expired(p.now) || (keeps && e.SPIFFEID == old.SPIFFEID) {
 		return
 	}
 	p.lose("%s no longer gets the admin role %s from this entry", old.SPIFFEID, role)

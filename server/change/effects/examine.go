@@ -82,7 +82,8 @@ func (p *Planner) ExamineEntries(ctx context.Context, x *checks.Report) {
 			if f.crossesClusters(e) {
 				crossing = append(crossing, e)
 			}
-			if f.examineEntry(e); len(f.Warnings) > 0 {
+			f.examineEntry(e)
+			if len(f.Warnings) > 0 {
 				f.flush(ctx, e,
 					todo(e.ManagedBy, "delete the entry, or correct it with \"countersign entry update ID\". "+
 						"The flags --add-selector and --remove-selector keep the other selectors"),

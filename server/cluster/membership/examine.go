@@ -148,7 +148,8 @@ func reachesMajority(all []peers.MemberHealth) bool {
 	voters, reached := 0, 0
 	for _, h := range all {
 		if h.Voter {
-			if voters++; h.Reachable {
+			voters++
+			if h.Reachable {
 				reached++
 			}
 		}

@@ -3,6 +3,7 @@ package providers_test
 import (
 	"encoding/base64"
 	"fmt"
+	"maps"
 	"net/http"
 	"slices"
 	"strings"
@@ -230,7 +231,8 @@ func TestProviderPowerForAWholeTenant(t *testing.T) {
 		}
 		servertest.WantCode(t, servertest.ErrOf(w.SVID(token)), codes.PermissionDenied, "already requires")
 		var x checks.Report
-		if w.Services.Access.ExaminePowers(t.Context(), &x); !slices.ContainsFunc(x.Findings,
+		w.Services.Access.ExaminePowers(t.Context(), &x)
+		if !slices.ContainsFunc(x.Findings,
 			func(f *adminv1.Finding) bool {
 				return strings.Contains(f.What, path[1:])
 			}) {
@@ -288,7 +290,7 @@ func TestAddProvider(t *testing.T) {
 		revision, before := w.State.Revision(), len(w.Audit.Find("admin.add_provider", audit.Refused))
 		_, err := w.Providers.AddProvider(t.Context(), &adminv1.AddProviderRequest{Provider: p})
 		servertest.WantCode(t, err, code, says)
-		if w.State.Revision() != revision && code != codes.AlreadyExists || len(w.State.Providers()) != 1 ||
+		if (w.State.Revision() != revision && code != codes.AlreadyExists) || len(w.State.Providers()) != 1 ||
 			len(w.Audit.Find("admin.add_provider", audit.Refused)) != before+1 {
 			t.Errorf("%s: want a record and no change", says)
 		}
@@ -385,9 +387,7 @@ func TestProviderPresets(t *testing.T) {
 			t.Errorf("%s: warnings %q and %q", c.preset, e.Warnings, chosen.Warnings)
 		}
 		token := world.Claims{"iss": c.iss, "repository": "acme/bank", "head_ref": "main"}
-		for k, v := range c.token {
-			token[k] = v
-		}
+		maps.Copy(token, c.token)
 		w.MustSVID(w.CI.Token(token), "/"+c.want)
 		w.State.Must(w.State.DeleteEntry(t.Context(), e.Id))
 	}

@@ -50,7 +50,7 @@ func TestFollow(t *testing.T) {
 	stream, first, err := w.Follow(t, w.PodToken(t, p))
 	if err != nil || first.GetState().GetBundles().GetOwn() == nil ||
 		len(first.GetState().GetMembers().GetAddresses()) == 0 {
-		t.Fatalf("%v, %v", first, err)
+		t.Fatalf("got %v, %v; want the bundle and the members first", first, err)
 	}
 	id, rev := defaultRef(t, w)
 	// The selectors that the pod claims are ignored: only its own entry affects it.
@@ -102,7 +102,7 @@ func recvUntil(t *testing.T, stream world.FollowClient, what string, ok func(*no
 	for {
 		m, err := world.NextUpdate(stream)
 		if err != nil {
-			t.Fatalf("%s: %v", what, err)
+			t.Fatalf("waiting for %s: %v", what, err)
 		}
 		if ok(m) {
 			return
@@ -126,7 +126,7 @@ func TestFollowRefuses(t *testing.T) {
 	} {
 		_, _, err := w.Follow(t, row.token)
 		if api.Code(err) != row.code {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want %v", name, err, row.code)
 		}
 	}
 	a, cert := w.Agent(t, "a", "node-1")

@@ -2,6 +2,7 @@ package push_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"runtime"
@@ -315,7 +316,7 @@ func TestSyncRefusesNonsense(t *testing.T) {
 				t.Fatal(err)
 			}
 			for _, m := range msgs {
-				if err := stream.Send(m); err != nil && err != io.EOF {
+				if err := stream.Send(m); err != nil && !errors.Is(err, io.EOF) {
 					t.Fatal(err)
 				}
 			}

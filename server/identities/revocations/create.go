@@ -138,7 +138,8 @@ func (s *Service) parse(ctx context.Context, req *adminv1.CreateRevocationReques
 		return r, err
 	}
 	r = revocation.Earlier(id, s.now(ctx), s.cfg.MaxStaleness, block)
-	if r.Holders = holders; req.Id != "" && s.hasOtherIssuers() {
+	r.Holders = holders
+	if req.Id != "" && s.hasOtherIssuers() {
 		r.Before = r.CreatedAt.Add(identity.Backdate) // their replacements have no mark
 	}
 	if req.Block != nil && block == 0 {

@@ -61,7 +61,8 @@ func (s *Service) askEnforcers(ctx context.Context,
 
 func countEnforcers(agents map[string]*memberv1.DeliveriesResponse_Agent) (out livesvids.Enforcers) {
 	behind := func(l livesvids.Laggard) {
-		if out.BehindCount++; len(out.Behind) < livesvids.MaxLaggards {
+		out.BehindCount++
+		if len(out.Behind) < livesvids.MaxLaggards {
 			out.Behind = append(out.Behind, l)
 		}
 	}

@@ -53,7 +53,8 @@ func (s *Service) change(ctx context.Context, name string, edit func(*secret.Dat
 			return err
 		}
 		d := *old
-		if edit(&d); d == *old {
+		edit(&d)
+		if d == *old {
 			return nil
 		}
 		if _, err = s.cfg.State.PutDatabase(ctx, d); !errors.Is(err, identity.ErrPrecondition) || try == 2 {

@@ -306,7 +306,7 @@ func (w *sweeper) report(ctx context.Context, cause error) error {
 	if cause != nil {
 		text = checks.Reason(cause)
 	}
-	if !ok || d.Trouble == text || d.Trouble != "" && text != "" && now-w.reported < reportEvery {
+	if !ok || d.Trouble == text || (d.Trouble != "" && text != "" && now-w.reported < reportEvery) {
 		return nil
 	}
 	if cause != nil {

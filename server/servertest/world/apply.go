@@ -26,6 +26,11 @@ type ApplyWorld struct {
 	Conn *grpc.ClientConn
 }
 
+// ApplyingOver returns the same world, in which files are applied over conn.
+func (w *SecretsWorld) ApplyingOver(conn *grpc.ClientConn) ApplyWorld {
+	return ApplyWorld{SecretsWorld: w, Conn: conn}
+}
+
 // NewApplyWorld starts an ApplyWorld.
 func NewApplyWorld(t *testing.T, edits ...func(*server.Config)) ApplyWorld {
 	w := NewSecretsWorld(t, append(edits, func(c *server.Config) { // no member lags, so an admin entry counts at once
@@ -42,7 +47,8 @@ func Pruning() *ApplyOptions { return &ApplyOptions{Owner: "git", Prune: true, A
 
 func (w ApplyWorld) Send(text string, o *ApplyOptions, dry bool, accept ...string) (*adminv1.ApplyResponse, error) {
 	var in manifest.Input
-	if in.Read("f", []byte(strings.ReplaceAll(text, "@", SecretsTD))); len(in.Faults.Lines) > 0 {
+	in.Read("f", []byte(strings.ReplaceAll(text, "@", SecretsTD)))
+	if len(in.Faults.Lines) > 0 {
 		return nil, in.Faults.Err()
 	}
 	return manifest.Apply(Accepting(w.T.Context(), accept...), w.Conn, in.Records, o, dry)

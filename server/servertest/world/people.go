@@ -24,12 +24,13 @@ func (w *PeopleWorld) Present(changes Claims, otherAccessToken string) (role str
 	req := &adminv1.LogInRequest{Provider: "company", IdToken: id, PublicKey: public, HasAccessToken: true}
 	res, err := adminv1.NewLoginClient(w.Guest).LogIn(w.T.Context(), req)
 	if res.GetNeedsAccessToken() {
-		if req.AccessToken = access; otherAccessToken != "" {
+		req.AccessToken = access
+		if otherAccessToken != "" {
 			req.AccessToken = otherAccessToken
 		}
 		res, err = adminv1.NewLoginClient(w.Guest).LogIn(w.T.Context(), req)
 	}
-	if strings.Contains(w.Audit.Text(), access) || err != nil && strings.Contains(err.Error(), access) {
+	if strings.Contains(w.Audit.Text(), access) || (err != nil && strings.Contains(err.Error(), access)) {
 		w.T.Errorf("the access token is in a record, or in %v", err)
 	}
 	return res.GetBinding().GetRole(), err

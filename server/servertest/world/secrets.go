@@ -101,7 +101,7 @@ func (w *SecretsWorld) Want(uid int, name, have string, code codes.Code) *secret
 	w.T.Helper()
 	resp, err := w.Read(uid, name, have)
 	if err != nil || codes.Code(resp.Refused.GetCode()) != code || (resp.Secret != nil) != (code == codes.OK) ||
-		code == codes.OK && !resp.Unchanged && string(resp.Secret.Value) != SecretValue {
+		(code == codes.OK && !resp.Unchanged && string(resp.Secret.Value) != SecretValue) {
 		w.T.Fatalf("reading %s as uid %d: %v, %v; want %v", name, uid, resp, err, code)
 	}
 	return resp
