@@ -99,7 +99,7 @@ func TestAccessStolenAcrossClusters(t *testing.T) {
 	site.Members[0].Kill()
 	ofMain, _, _ = main.steal()
 	main.MustAdmin("revocation", "create", "--id", job)
-	main.reports(job, "it is disconnected, or")
+	main.reports(job, "it is disconnected, and gets the revocation")
 	site.Must(site.RestartMember(site.Ctx, site.Members[0]))
 	isShutOut(ofMain, site)
 	jobsGoOn()
