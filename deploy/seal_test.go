@@ -67,6 +67,17 @@ func TestSealKeyChoices(t *testing.T) {
 	}
 }
 
+func TestSealKeyInAMountedVolumeUnderRun(t *testing.T) {
+	for path, accepted := range map[string]bool{"/run/seal": true, "/run/seal/key": true, "/run/se": false} {
+		text := domainOnly + "members: {config: {seal: {key: 'file:/run/seal/key'}}, " +
+			"volumes: [{name: k, secret: {secretName: k}}], volumeMounts: [{name: k, mountPath: " + path + "}]}"
+		_, err := deploy.Render(deploy.Options{Values: values(t, text)})
+		if (err == nil) != accepted {
+			t.Errorf("with a volume at %s, the error is %v; want the key accepted: %t", path, err, accepted)
+		}
+	}
+}
+
 func TestSealKeyRejected(t *testing.T) {
 	const (
 		choose, shared = "set seal.onVolume=true", "cannot also be the backup key"

@@ -8,11 +8,15 @@ a key on the data volume opens every copy of that volume, and a key that we gene
 {{- $volume := "/var/lib/countersign/" }}
 {{- $keyFile := include "countersign.keyFile" (($conf.seal).key | default (printf "file:%skek" $volume)) }}
 {{- $elsewhere := not (hasPrefix $volume $keyFile) }}
+{{- $transient := hasPrefix "/run/" $keyFile }}
+{{- range .Values.members.volumeMounts }}
+{{- if hasPrefix (printf "%s/" (clean .mountPath)) (printf "%s/" $keyFile) }}{{ $transient = false }}{{ end }}
+{{- end }}
 
 {{- if and $secret $own }}
 {{- fail "seal.keySecret and members.config.seal.key are both set. Remove one of them" }}
-{{- else if hasPrefix "/run/" $keyFile }}
-{{- fail "members.config.seal.key names a file under /run, which a pod loses when it is replaced. The members could then never decrypt their data. Remove that setting, and set seal.keySecret (docs/install/kubernetes.md#install)" }}
+{{- else if $transient }}
+{{- fail "members.config.seal.key names a file under /run, which a pod loses when it is replaced. The members could then never decrypt their data. Use seal.keySecret instead, or mount the key with members.volumeMounts (docs/install/kubernetes.md#install)" }}
 {{- else if and $onVolume $elsewhere }}
 {{- fail (printf "seal.onVolume is true, but %s names a key that is not on the members' volumes. Set only one of them. To move the key of an existing installation, see docs/operate/sealing.md#convert-a-kubernetes-installation" (ternary "seal.keySecret" "members.config.seal.key" (empty $own))) }}
 {{- else if not (or $onVolume $elsewhere) }}
