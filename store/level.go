@@ -14,10 +14,10 @@ import (
 // lifecycle and rotation of authorities, other clusters' keys, downstream entries, admin roles, selectors of labels and
 // owners, and federation. Level 3 adds the lasting keys of members and agents, tracking and forgetting absent agents,
 // several issuers of a kube cluster, entries beside the default ID or with a subject, intentions, and the commands that
-// schema.go lists for it. docs/dev/FORMATS.md lists what levels 4 to 10 add. The level is part of the state and only
+// schema.go lists for it. docs/dev/FORMATS.md lists what levels 4 to 11 add. The level is part of the state and only
 // rises. Apply refuses a feature below its level. The Writer refuses a command before proposing it, because an older
 // member would stop. For the same reason, the Writer must check for a field that needs more than featurelevel.Oldest.
-const Level = 10
+const Level = 11
 
 // The levels that additions need.
 const (
@@ -30,6 +30,7 @@ const (
 	level8  = 8
 	level9  = 9
 	level10 = 10
+	level11 = 11
 )
 
 // clusterRecord holds cluster-wide values under clusterKey. It is absent at level 1.

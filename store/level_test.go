@@ -28,7 +28,7 @@ func TestSetLevel(t *testing.T) {
 		t.Fatalf("a new cluster has level %d", s.Level())
 	}
 	for _, bad := range []uint32{0, Level + 1} {
-		wantErr(t, w.SetLevel(ctx, bad), identity.ErrInvalid, "1 to 10")
+		wantErr(t, w.SetLevel(ctx, bad), identity.ErrInvalid, "1 to 11")
 	}
 	if err := w.SetLevel(ctx, 1); err != nil || len(l.cmds) != 0 {
 		t.Fatalf("%v, %d commands for the level that it has", err, len(l.cmds))
@@ -142,7 +142,7 @@ func TestHigherLevelStops(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := Check(cmd); !errors.Is(err, errUnknownCommand) || !strings.Contains(err.Error(), "level 11") {
+	if err := Check(cmd); !errors.Is(err, errUnknownCommand) || !strings.Contains(err.Error(), "level 12") {
 		t.Errorf("Check says %v", err)
 	}
 	if _, err := l.Propose(t.Context(), cmd); err == nil || !errors.Is(s.Err(), errUnknownCommand) ||
@@ -150,8 +150,8 @@ func TestHigherLevelStops(t *testing.T) {
 		t.Errorf("%v; the store says %v", err, s.Err())
 	}
 	fresh := openAt(t, stateDir(t))
-	wantErr(t, fresh.Restore(bytes.NewReader(writeSnapshot(record{kindCluster, clusterKey, `{"level":11}`}))),
-		identity.ErrInvalid, "level 11", "up to level 10", "Upgrade")
+	wantErr(t, fresh.Restore(bytes.NewReader(writeSnapshot(record{kindCluster, clusterKey, `{"level":12}`}))),
+		identity.ErrInvalid, "level 12", "up to level 11", "Upgrade")
 	if fresh.Level() != 1 {
 		t.Error("it took the level over")
 	}

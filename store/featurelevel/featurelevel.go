@@ -35,3 +35,17 @@ const (
 	// BackupKey adds the cluster's backup key to the state, and its fingerprint to the join tokens of members.
 	BackupKey = 10
 )
+
+// Level 11 comes with release 0.12.0.
+const (
+	// UnknownNames lets an agent go on without the user and group names that its machine's directory did not give.
+	UnknownNames = 11
+	// DatabaseIdentity adds the SPIFFE ID that a database's server must have, and the rule for its password.
+	DatabaseIdentity = 11
+	// ShortJoin lets a member join with only its token and its address.
+	ShortJoin = 11
+	// Algorithms adds authorities with P-384 and ML-DSA keys, and the ML-DSA keys of other trust domains.
+	Algorithms = 11
+	// ScopeAlternatives lets a scope list several sets of selectors.
+	ScopeAlternatives = 11
+)
