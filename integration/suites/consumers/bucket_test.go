@@ -21,6 +21,7 @@ import (
 // TestBackupsInS3: members make their backups in a real server's bucket, and report its refusals. A restore from the
 // bucket is rehearsed and then performed.
 func TestBackupsInS3(t *testing.T) {
+	harness.Slow(t, "seaweedfs")
 	s := harness.NewS3(t, "127.0.0.1")
 	c := &cluster.Cluster{Dir: s.Dir}
 	t.Cleanup(c.Close)

@@ -179,6 +179,7 @@ func (r *rotations) fewest() int {
 // TestClientsRotations runs go-spiffe's sources through 50 rotations under load: no handshake may fail, and no
 // JWT-SVID.
 func TestClientsRotations(t *testing.T) {
+	harness.Slow(t)
 	const want, dialers = 50, 4
 	w := harness.NewWorld(t, 3, harness.ShortTTL+"jwt_ttl: 10s\n")
 	a := w.Agent()

@@ -26,7 +26,7 @@ import (
 // TestCloudManual runs docs/previews/cloud-logins.md. Three members publish to SeaweedFS, the clouds' own Python
 // libraries log in, and the stand-ins verify each token by the bucket's documents. Every endpoint is on loopback.
 func TestCloudManual(t *testing.T) {
-	harness.Slow(t, "cloudsdks")
+	harness.Slow(t, "cloudsdks", "seaweedfs")
 	harness.TypesManual(t)
 	dir := t.TempDir()
 	in := func(name string) string { return filepath.Join(dir, name) }

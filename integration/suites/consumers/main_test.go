@@ -11,6 +11,6 @@ import (
 
 func TestMain(m *testing.M) {
 	harness.MainWith(m, []harness.Build{harness.BuildWithFaults},
-		"browser", "envoy", "nginx", "node", "pebble", "rsyslog", "seaweedfs", "vault", "verifiers",
+		"browser", "envoy", "nginx", "node", "pebble", "rsyslog", "vault", "verifiers",
 		"mkdocs", "apt:curl", "apt:jq", "apt:apache2-bin", "apt:libapache2-mod-auth-openidc")
 }

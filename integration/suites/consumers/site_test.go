@@ -32,6 +32,7 @@ func buildSite(t *testing.T, source string) (site, printed string, err error) {
 
 // TestSiteInBrowser uses the sidebar and the search, both from files and below a web server's path.
 func TestSiteInBrowser(t *testing.T) {
+	harness.Slow(t)
 	chromium, err := exec.LookPath("chromium")
 	if err != nil {
 		t.Fatal(err)

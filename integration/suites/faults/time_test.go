@@ -85,6 +85,7 @@ const ownTime = 130 * time.Second
 // TestTimeLeaderAYearAhead: for minutes a leader's clock is more than a year ahead. The authorities, their keys and an
 // entry that ends in between are there all the time, and nobody has to do anything once the clock is right.
 func TestTimeLeaderAYearAhead(t *testing.T) {
+	harness.Slow(t)
 	t.Parallel()
 	w := newTimeWorld(t, 3)
 	w.CreateEntry(append(harness.UIDSelectors(), "--id", "spiffe://"+harness.TrustDomain+"/me")...)
@@ -122,6 +123,7 @@ func TestTimeLeaderAYearAhead(t *testing.T) {
 // TestTimeAlone: a member without others keeps its authorities and their keys while its clock is ahead, and says what
 // to type. Once the clock is right, the old ones sign again.
 func TestTimeAlone(t *testing.T) {
+	harness.Slow(t)
 	t.Parallel()
 	w := newTimeWorld(t, 1)
 	m := w.Members[0]

@@ -98,6 +98,7 @@ func TestDeletedByThePipe(t *testing.T) {
 // TestSecondInstallation: the API server refuses members or agents where another namespace has them, and the first
 // installation is unchanged. The documented split over two namespaces is allowed.
 func TestSecondInstallation(t *testing.T) {
+	harness.Slow(t)
 	t.Parallel()
 	k := harness.NewKubeAPI(t, "--allow-privileged=true")
 	m := k.Terminal()

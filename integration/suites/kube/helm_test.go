@@ -132,6 +132,7 @@ const deleteNamespace = "kubectl delete namespace countersign --dry-run=server"
 
 // TestHelmGuardsTheNamespace deletes the members' namespace during and after the life of a release.
 func TestHelmGuardsTheNamespace(t *testing.T) {
+	harness.Slow(t)
 	t.Parallel()
 	m := harness.NewKubeAPI(t, "--allow-privileged=true").Terminal()
 	install, uninstall := documented(t, installGuide, "helm install countersign deploy/"),
@@ -183,6 +184,7 @@ func TestHelmGuardsTheNamespace(t *testing.T) {
 
 // TestHelmKeepsTheMeshOn upgrades a release whose mesh is in use, and forgets the value.
 func TestHelmKeepsTheMeshOn(t *testing.T) {
+	harness.Slow(t)
 	t.Parallel()
 	m := harness.NewKubeAPI(t, "--allow-privileged=true").Terminal()
 	const upgrade = "helm upgrade --install countersign deploy/chart -n countersign --create-namespace " +

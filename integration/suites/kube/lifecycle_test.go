@@ -296,6 +296,7 @@ func TestStageVolumeFiles(t *testing.T) {
 
 // TestStageNodeLost has the kubelet die. Nobody can confirm the end of the node's pods, which run on.
 func TestStageNodeLost(t *testing.T) {
+	harness.Slow(t)
 	p := onStage(t)
 	p.Account("web")
 	r := p.Follow("web", "web", `  terminationGracePeriodSeconds: 2
@@ -362,6 +363,7 @@ func settle(p *harness.Play) {
 // API server issues no token for less than ten minutes, so the test signs a one-minute token with its key and mounts
 // that from a folder of the node.
 func TestStageTokenEnds(t *testing.T) {
+	harness.Slow(t)
 	p := onStage(t)
 	p.Account("web")
 	dir := filepath.Join(p.N.Dir(), p.NS)

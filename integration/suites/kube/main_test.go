@@ -16,10 +16,12 @@ import (
 var gvisorDir string
 
 func TestMain(m *testing.M) {
-	tools := []string{"kubernetes", "kubeapi", "containerd", "nginx", "helm", "seaweedfs"}
+	tools := []string{"kubernetes", "kubeapi", "containerd", "helm"}
+	builds := []harness.Build{harness.BuildLastRelease, harness.BuildStatic}
 	if harness.SlowEnabled() {
 		tools = append(tools, "gvisor", "envoy") // the shared node needs gVisor when it starts
 		gvisorDir = cluster.Tool("gvisor/bin")
+		builds = append(builds, buildImages)
 	}
-	harness.MainWith(m, []harness.Build{harness.BuildLastRelease, harness.BuildStatic, buildImages}, tools...)
+	harness.MainWith(m, builds, tools...)
 }

@@ -19,6 +19,7 @@ import (
 // TestStageBucket makes backups in a bucket by the chart's values, as the documentation says, loses all members, and
 // brings the cluster back from there.
 func TestStageBucket(t *testing.T) {
+	harness.Slow(t, "seaweedfs")
 	s := harness.NewS3(t, node.Address)
 	p := onStage(t)
 	m := p.Terminal()

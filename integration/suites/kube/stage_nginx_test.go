@@ -13,6 +13,7 @@ import (
 // TestStageNginx runs the recipe of the manual: nginx goes on with files that are replaced every few seconds,
 // and with another root, and no handshake fails.
 func TestStageNginx(t *testing.T) {
+	harness.Slow(t, "nginx")
 	p := onStage(t)
 	withBundle(p)
 	if err := p.N.Build(p.Ctx, harness.NginxImage(t)); err != nil {

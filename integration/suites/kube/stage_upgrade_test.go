@@ -57,6 +57,7 @@ func buildImages() (string, error) {
 // back, while pods shake hands all the time: none fails. Their SVIDs last 2 min, renewed after one: longer than an
 // agent is away on a machine that has other things to do, shorter than all of this.
 func TestStageUpgrade(t *testing.T) {
+	harness.Slow(t)
 	images := harness.Built(t, buildImages)
 	p := onStage(t)
 	if err := p.N.Import(p.Ctx, filepath.Join(images, "countersign.tar"),

@@ -70,6 +70,7 @@ func (p *csiPod) untilRenewed(what string) {
 
 // TestTerminatingPod lets the tokens of three pods expire. The two that are terminating keep their identities.
 func TestTerminatingPod(t *testing.T) {
+	harness.Slow(t)
 	k := harness.NewKubeAPI(t)
 	n := newCSINodeOf(t, 3, "kube", func(w *harness.World) {
 		harness.Register(w, "--jwks-file", k.Jwks(), "--token-review",

@@ -26,6 +26,7 @@ func (w *theft) reports(name, words string) {
 
 // TestAccessStolenAcrossClusters: the job and db each run in a main cluster and in its downstream cluster.
 func TestAccessStolenAcrossClusters(t *testing.T) {
+	harness.Slow(t)
 	t.Parallel()
 	world := harness.NewAccessWorld(t, 1, "")
 	uplink := world.Node

@@ -32,6 +32,7 @@ func (p *meshPlay) withLoad(replicas int, more ...string) (client *meshPod, load
 
 // meshUnderLoad replaces the root and the server's pods. No request fails, and an idle connection lasts.
 func meshUnderLoad(p *meshPlay) {
+	harness.Slow(p.T)
 	p = p.namespace("busy", "strict")
 	p.deploy(natsApp())
 	client, load := p.withLoad(2, "visit", "nats.busy:4222")

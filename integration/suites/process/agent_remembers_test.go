@@ -36,6 +36,7 @@ func remembers(w *harness.World, a *cluster.Agent) {
 
 // TestCertificateMachineRemembers reboots a machine whose settings keep the first CA pin and a single member.
 func TestCertificateMachineRemembers(t *testing.T) {
+	harness.Slow(t)
 	t.Parallel()
 	ca := newPKI(t, t.TempDir(), "machines")
 	w := harness.NewWorld(t, 3, "x509pop: {ca_file: "+ca.file+"}\n")

@@ -444,9 +444,7 @@ func TestClusterTwoOfOne(t *testing.T) {
 
 // TestClusterRemovesTheDead: a long absent member is removed automatically, and only as long as three voters are left.
 func TestClusterRemovesTheDead(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a member must be away for a minute to be removed")
-	}
+	harness.Slow(t)
 	t.Parallel()
 	c := harness.NewCare(t, 4, "cluster: {remove_dead_after: 1m}\n")
 	c.Status(c.Members[0], "all are well", func(s *harness.ClusterStatus) bool {
