@@ -77,6 +77,9 @@ type Token struct {
 	// BackupKey is the fingerprint of the cluster's backup key, if it has one. Only a member's token has it, from
 	// feature level 10 on, because earlier releases reject a token with a field that they do not know.
 	BackupKey string
+	// TrustDomain saves the admin of a new member from repeating it. Only a member's token has it, from feature level
+	// 11 on.
+	TrustDomain string
 }
 
 // tokenJSON is the wire form: another type, so that Token's own methods cannot write the secret by accident.
@@ -86,6 +89,8 @@ type tokenJSON struct {
 	Secret    string   `json:"secret"`
 	Purpose   string   `json:"purpose"`
 	BackupKey string   `json:"backup_key,omitempty"`
+
+	TrustDomain string `json:"trust_domain,omitempty"`
 }
 
 // String is the token without its secret.
@@ -183,6 +188,9 @@ func checkToken(t Token) error {
 	}
 	if t.BackupKey != "" && !keyfile.IsFingerprint(t.BackupKey) {
 		return fmt.Errorf("%w: the fingerprint of the backup key in the join token is malformed", identity.ErrInvalid)
+	}
+	if td, _ := spiffeid.TrustDomainFromString(t.TrustDomain); td.Name() != t.TrustDomain {
+		return fmt.Errorf("%w: the trust domain in the join token is malformed", identity.ErrInvalid)
 	}
 	return CheckSecret(t.Secret)
 }

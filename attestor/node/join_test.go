@@ -126,6 +126,7 @@ func TestTokenRefuses(t *testing.T) {
 		"secret missing":       {edit(func(w *tokenJSON) { w.Secret = "" }), "secret"},
 		"secret too short":     {edit(func(w *tokenJSON) { w.Secret = "AAAA" }), "secret"},
 		"purpose unknown":      {edit(func(w *tokenJSON) { w.Purpose = "admin" }), "purpose"},
+		"trust domain":         {edit(func(w *tokenJSON) { w.TrustDomain = "a\nseal: b" }), "trust domain"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			tok, err := ParseToken(row.in)

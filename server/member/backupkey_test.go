@@ -116,6 +116,8 @@ func TestBackupKeyOfACluster(t *testing.T) {
 	token := a.memberToken(t)
 	if content, err := node.ParseToken(token); err != nil || content.BackupKey != fingerprintOf(firstBackupKey) {
 		t.Errorf("the token names the backup key %q (%v), want that of init", content.BackupKey, err)
+	} else if content.TrustDomain != "leak.test" {
+		t.Errorf("the token names the trust domain %q, want leak.test", content.TrustDomain)
 	}
 	join := "join_token_file: " + writePrivate(t, filepath.Join(dir, "token"), token) + "\n"
 	b := startHere(t, dir, "b", join, unchanged)

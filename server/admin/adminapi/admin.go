@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
@@ -81,6 +82,7 @@ type agentWriter interface {
 type clusterReader interface {
 	Authorities() []identity.Authority
 	Bundle() *identity.Bundle
+	Level() uint32
 	Revision() uint64
 }
 
@@ -116,6 +118,9 @@ func (s *Service) CreateToken(ctx context.Context,
 	content := node.Token{Addresses: s.tokenAddresses(), Pin: pin, Secret: secret, Purpose: req.Purpose}
 	if req.Purpose == identity.JoinServer {
 		content.BackupKey = s.cfg.BackupKey()
+		if s.cfg.State.Level() >= featurelevel.ShortJoin {
+			content.TrustDomain = s.cfg.TrustDomain.Name()
+		}
 	}
 	text, err := node.FormatToken(content)
 	if err != nil {
