@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -22,6 +23,9 @@ type Config struct {
 	Limits   Limits
 	Log      *slog.Logger     // nil: no log
 	Now      func() time.Time // nil: time.Now; for certificates, rules and records
+
+	// Tests replace DNS for the targets of Outbound.
+	lookup func(ctx context.Context, network, host string) ([]netip.Addr, error)
 }
 
 // Inbound accepts mutual TLS, decides, and forwards to the program in plain.
@@ -39,7 +43,8 @@ type Inbound struct {
 	Source netip.Addr
 }
 
-// Outbound accepts plain connections and forwards them by mutual TLS to one name.
+// Outbound accepts plain connections and forwards them by mutual TLS to one name. It spreads them over the
+// addresses of Target's host.
 type Outbound struct {
 	Listener net.Listener
 	Target   string      // host:port of the destination's inbound proxy, or of any server with an SVID

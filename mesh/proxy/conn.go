@@ -196,6 +196,12 @@ func (c *conn) takeSockets() []*socket {
 	return all
 }
 
+func (c *conn) isClosed() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.closed
+}
+
 // abort resets all sockets, which ends the goroutines that serve them.
 func (c *conn) abort() {
 	for _, s := range c.takeSockets() {

@@ -8,7 +8,6 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"net"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -211,7 +210,6 @@ func isPeerExchange(protocol string) bool { return protocol == "istio-peer-excha
 // clientConfig returns the configuration of one outbound connection. A server with another name gets neither the
 // proxy's certificate nor any data.
 func (c *credentials) clientConfig(own *Proxy, to destination) *tls.Config {
-	host, _, _ := net.SplitHostPort(to.target)
 	// Behind a Service, another pod may answer next time. It cannot read the ticket, and runs a full handshake.
 	session := to.target + " " + to.serverName
 	if to.serverName == "" {
@@ -219,7 +217,7 @@ func (c *credentials) clientConfig(own *Proxy, to destination) *tls.Config {
 	}
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13, Time: c.now, DynamicRecordSizingDisabled: true,
-		ServerName: cmp.Or(to.serverName, host), NextProtos: to.protocol.offer(),
+		ServerName: cmp.Or(to.serverName, to.host), NextProtos: to.protocol.offer(),
 		CurvePreferences:     own.keyExchanges,
 		ClientSessionCache:   sessionSlot{c.sessions, session},
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &c.cert, nil },

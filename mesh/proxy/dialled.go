@@ -182,7 +182,7 @@ func (c *conn) reach(to netip.AddrPort, answer *Destination, slots chan struct{}
 	c.record(identity.TrafficConnection, nil, d, shadow)
 	targets, via := []string{to.String()}, c.via(answer)
 	if len(via) > 0 {
-		targets = c.p.gateways.order(via)
+		targets = c.p.balancer.order(via)
 	}
 	call := c.p.importCall(to, answer)
 	for _, target := range targets {
@@ -191,7 +191,7 @@ func (c *conn) reach(to netip.AddrPort, answer *Destination, slots chan struct{}
 		}
 		server, reached := c.connect(way, slots)
 		if len(via) > 0 {
-			c.p.gateways.note(target, server != nil)
+			c.p.balancer.note(target, server != nil)
 		}
 		if server != nil {
 			c.startTunnel(way, server)

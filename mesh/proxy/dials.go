@@ -9,12 +9,12 @@ import (
 )
 
 const (
-	maxGateways       = 8 // that one connection tries
-	maxFailedGateways = 256
-	gatewayPause      = 30 * time.Second
+	maxAddresses       = 8 // that one connection tries
+	maxFailedAddresses = 256
+	addressPause       = 30 * time.Second
 )
 
-// dials counts the captured connections that wait for an answer, a dial or a handshake.
+// dials counts the outbound connections that wait for an answer, a dial or a handshake.
 type dials struct {
 	mu    sync.Mutex
 	count int
@@ -53,36 +53,39 @@ func (d *dials) leave(to netip.AddrPort) {
 	}
 }
 
-// gateways remembers which have failed lately, so that a dead one does not cost every other connection a timeout.
-type gateways struct {
+// balancer spreads connections over equivalent addresses: gateways, pods, or the instances behind a route. It remembers
+// which have failed lately, so that a dead one does not cost every other connection a timeout.
+type balancer struct {
 	mu     sync.Mutex
 	failed map[string]time.Time
 }
 
-// order returns the gateways to try: in random order, but those that failed lately last.
-func (g *gateways) order(via []string) []string {
+// order returns the addresses to try: group by group and each in random order, but those that failed lately last.
+func (b *balancer) order(groups ...[]string) []string {
 	var good, bad []string
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	for _, i := range rand.Perm(len(via)) {
-		if time.Since(g.failed[via[i]]) < gatewayPause {
-			bad = append(bad, via[i])
-		} else {
-			good = append(good, via[i])
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, group := range groups {
+		for _, i := range rand.Perm(len(group)) {
+			if time.Since(b.failed[group[i]]) < addressPause {
+				bad = append(bad, group[i])
+			} else {
+				good = append(good, group[i])
+			}
 		}
 	}
-	return slices.Concat(good, bad)[:min(len(via), maxGateways)]
+	return slices.Concat(good, bad)[:min(len(good)+len(bad), maxAddresses)]
 }
 
-func (g *gateways) note(target string, worked bool) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
+func (b *balancer) note(target string, worked bool) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
 	if worked {
-		delete(g.failed, target)
+		delete(b.failed, target)
 		return
 	}
-	if g.failed == nil || len(g.failed) >= maxFailedGateways {
-		g.failed = map[string]time.Time{}
+	if b.failed == nil || len(b.failed) >= maxFailedAddresses {
+		b.failed = map[string]time.Time{}
 	}
-	g.failed[target] = time.Now()
+	b.failed[target] = time.Now()
 }

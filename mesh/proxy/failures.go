@@ -38,7 +38,7 @@ func (c *conn) countProgramFailure() {
 // several IDs, nobody can tell which of them the call was for.
 func (c *conn) countCallFailure(to destination, reason string, err error) {
 	endedHere := errors.Is(err, net.ErrClosed) || errors.Is(err, context.Canceled)
-	if len(to.ids) == 1 && !endedHere {
+	if len(to.ids) == 1 && !endedHere && !to.hasNext {
 		c.countFailure(to.ids[0], portOf(to.target), reason)
 	}
 }

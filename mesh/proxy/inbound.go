@@ -7,6 +7,8 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -29,13 +31,20 @@ type route struct {
 	http                bool // the program speaks only HTTP, and it is always parsed
 
 	handshakeTimeout time.Duration // 0: that of the limits
+	program          *programState // nil unless the listener is a fixed one
 }
 
-// routeOf returns the route of a fixed listener. Function serveCaptured derives the others.
-func (in *Inbound) routeOf(net.Conn) route {
+// programState is what the connections of a fixed listener know about its program.
+type programState struct {
+	down    atomic.Bool // the program has refused a connection, and has not been seen since
+	probing sync.Mutex  // so that a program that is back gets only one probe
+}
+
+// route returns the route of a fixed listener. Function serveCaptured derives the others.
+func (in *Inbound) route() route {
 	return route{
 		target: in.Target, port: portOf(in.Target), protocol: in.Protocol,
-		xfcc: in.XFCC, proxyProtocol: in.ProxyProtocol, source: in.Source,
+		xfcc: in.XFCC, proxyProtocol: in.ProxyProtocol, source: in.Source, program: new(programState),
 	}
 }
 
@@ -45,14 +54,22 @@ func (p *Proxy) addPending(s *socket) {
 	}
 }
 
-func (p *Proxy) startInbound(in *Inbound, s *socket) {
+func (p *Proxy) startInbound(r route, s *socket) {
 	p.addPending(s)
-	p.inbound.Go(func() { p.serveInbound(in.routeOf(s), s) })
+	p.inbound.Go(func() { p.serveInbound(r, s) })
 }
 
 // serveInbound returns once other goroutines have taken over, which frees the large stack of the handshake.
 func (p *Proxy) serveInbound(r route, s *socket) {
 	c := &conn{p: p, client: s, route: r, service: Service{Port: r.port}}
+	if err := c.probeProgram(); err != nil {
+		p.pending.remove(s)
+		c.row = p.rows.of(c.service)
+		c.programFailed(err)
+		s.reset()
+		return
+	}
+
 	client, err := c.authenticate()
 	evicted := !p.pending.remove(s)
 	if r.captured {
@@ -101,6 +118,33 @@ func (p *Proxy) serveInbound(r route, s *socket) {
 		from, t.peerEnded = o, o.stop
 	}
 	t.start(from, program)
+}
+
+// probeProgram returns an error if the program has refused a connection, and still does. The client is then refused
+// before the handshake, which is the last moment at which its proxy can turn to another instance.
+//
+// Each such client causes a probe, so the first one after the program's return gets through. The client has proven
+// nothing yet, so the probe carries no data.
+func (c *conn) probeProgram() error {
+	program := c.route.program
+	if program == nil || !program.down.Load() {
+		return nil
+	}
+
+	program.probing.Lock()
+	defer program.probing.Unlock()
+	if !program.down.Load() {
+		return nil
+	}
+	probe, err := c.newSocket(c.p.life, c.route.target, c.p.cfg.Limits.DialTimeout)
+	if errors.Is(err, syscall.ECONNREFUSED) {
+		return err
+	}
+	if err == nil {
+		probe.Close()
+	}
+	program.down.Store(false)
+	return nil
 }
 
 // authenticate runs the handshake and sets both names. No decision is taken inside the handshake, because package tls
@@ -164,6 +208,9 @@ func (c *conn) refuseStranger(client *secure, err error) {
 
 func (c *conn) dialProgram() (*socket, error) {
 	s, err := c.dial(c.p.life, c.route.target)
+	if c.route.program != nil && errors.Is(err, syscall.ECONNREFUSED) {
+		c.route.program.down.Store(true)
+	}
 	if err == nil && c.route.proxyProtocol {
 		// A socket keeps its write error, so its next use reports a failure here.
 		_, _ = s.Write(proxyHeader(c.client.RemoteAddr(), c.client.LocalAddr(), c.service.Peer))

@@ -7,8 +7,10 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"net/netip"
 	"os"
 	"strings"
+	"syscall"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
@@ -24,27 +26,26 @@ const maxDials = 256
 type destination struct {
 	target     string
 	ids        []string // any of them
-	serverName string   // empty: the target's host
+	serverName string   // empty: host
+	host       string   // of a route, as it was given
 	protocol   Protocol
 	call       *importCall
 	fixed      bool // a route names it, and not the directory
+	hasNext    bool // the route has another address, so a failure here is not yet that of the call
 }
 
 func (to destination) names() string { return fmt.Sprintf("%.400s", strings.Join(to.ids, " or ")) }
 
-// destinationOf returns the destination of a fixed listener. Function reach derives the others.
-func (out *Outbound) destinationOf(net.Conn) destination {
-	return destination{
-		target: out.Target, ids: []string{out.ID.String()}, serverName: out.ServerName, protocol: out.Protocol,
-		fixed: true,
+func (p *Proxy) startOutbound(out *Outbound, s *socket) {
+	host, _, _ := net.SplitHostPort(out.Target)
+	to := destination{
+		target: out.Target, ids: []string{out.ID.String()}, serverName: out.ServerName, host: host,
+		protocol: out.Protocol, fixed: true,
 	}
+	p.outbound.Go(func() { p.serveOutbound(to, s) })
 }
 
-func (p *Proxy) startOutbound(out *Outbound, dials chan struct{}, s *socket) {
-	p.outbound.Go(func() { p.serveOutbound(out.destinationOf(s), dials, s) })
-}
-
-func (p *Proxy) serveOutbound(to destination, dials chan struct{}, s *socket) {
+func (p *Proxy) serveOutbound(to destination, s *socket) {
 	c := &conn{
 		p: p, client: s, own: p.state.Load().name, intoMesh: to.serverName != "",
 		service: Service{Outbound: true, Peer: to.ids[0], Port: portOf(to.target)},
@@ -57,17 +58,72 @@ func (p *Proxy) serveOutbound(to destination, dials chan struct{}, s *socket) {
 		c.logDenial("refused a connection", d)
 		return
 	}
-	server, reached := c.connect(to, dials)
-	if server == nil && reached && c.intoMesh {
-		// A route into the mesh gets a second try, as a pod's call does. Another pod may take it, or the ClientHello
-		// came after a greeting. None of the program's data has been sent yet.
-		server, _ = c.connect(to, dials)
-	}
-	if server == nil {
+	if !c.reachRoute(to) {
 		c.finish(false)
-		return
 	}
-	c.startTunnel(to, server)
+}
+
+// reachRoute tries the addresses of a route until one proves the destination's name, and reports whether a tunnel has
+// started. None of the program's data is read before that, and nothing is tried after it, so no byte is sent twice.
+// A destination denies a call only after the handshake, so a denial is final.
+func (c *conn) reachRoute(to destination) bool {
+	targets, err := c.p.addressesOf(to)
+	if err != nil {
+		c.destinationFailed(to, err)
+		return false
+	}
+
+	secondTry := c.intoMesh
+	for len(targets) > 0 {
+		to.target, targets = targets[0], targets[1:]
+		to.hasNext = len(targets) > 0
+		address := netip.MustParseAddrPort(to.target)
+		slots, _ := c.p.dials.join(address, c.p.cfg.Limits.Connections) // admit has applied the limit
+		server, reached := c.connect(to, slots)
+		c.p.dials.leave(address)
+		if c.isClosed() {
+			return false // this proxy has ended the connection, which says nothing about the address
+		}
+
+		c.p.balancer.note(to.target, server != nil)
+		if server != nil {
+			c.startTunnel(to, server)
+			return true
+		}
+		if reached && secondTry {
+			// A route into the mesh gets a second try, as a pod's call does. Another pod may take it, or the
+			// ClientHello came after a greeting.
+			targets, secondTry = append(targets, to.target), false
+		}
+	}
+	return false
+}
+
+// addressesOf returns the addresses of a route's target, in the order in which to try them.
+//
+// IPv6 addresses come after those of IPv4. They usually belong to the same machines, and a firewall that drops them
+// would otherwise cost a share of the connections a timeout.
+func (p *Proxy) addressesOf(to destination) ([]string, error) {
+	if literal, err := netip.ParseAddrPort(to.target); err == nil {
+		return []string{literal.String()}, nil
+	}
+
+	ctx, cancel := context.WithTimeout(p.life, p.cfg.Limits.DialTimeout)
+	defer cancel()
+	ips, err := p.cfg.lookup(ctx, "ip", to.host)
+	if err != nil {
+		return nil, err
+	}
+
+	var v4, v6 []string
+	for _, ip := range ips {
+		if address := netip.AddrPortFrom(ip.Unmap(), portOf(to.target)); address.Addr().Is4() {
+			v4 = append(v4, address.String())
+		} else {
+			v6 = append(v6, address.String())
+		}
+	}
+	return p.balancer.order(v4, v6), nil
 }
 
 func (c *conn) startTunnel(to destination, server *secure) {
@@ -124,6 +180,9 @@ func (c *conn) connect(to destination, dials chan struct{}) (_ *secure, reached 
 const notFederatedHint = "this workload has no bundle of the peer's trust domain. If that domain is a partner, " +
 	imports.HowToFederate
 
+const meshOptionHint = "To call a pod in the mesh, add the option mesh to the route, or mesh=SERVICE.NAMESPACE:PORT " +
+	"if the address is a gateway"
+
 // handshakeHint says what to check after a failed handshake.
 func (to destination) handshakeHint(err error) string {
 	_, plaintext := errors.AsType[tls.RecordHeaderError](err)
@@ -133,10 +192,12 @@ func (to destination) handshakeHint(err error) string {
 			"the SVID at that address"
 	case errors.Is(err, errNotFederated):
 		return notFederatedHint
+	case to.serverName == "" && errors.Is(err, syscall.ECONNRESET):
+		return "an inbound proxy resets connections while it is not ready, or while its program is down. See the log " +
+			"of the destination's proxy. " + meshOptionHint
 	case to.serverName == "":
 		return "check that this address is the inbound proxy for the expected SPIFFE ID, and that the proxy is " +
-			"ready. To call a pod in the mesh, add the option mesh to the route, or mesh=SERVICE.NAMESPACE:PORT if " +
-			"the address is a gateway"
+			"ready. " + meshOptionHint
 	case to.fixed && plaintext:
 		return "the destination answered in plaintext. Check that all pods behind this address are in the mesh, " +
 			"and that any load balancer forwards TCP unchanged. If the server speaks first, as MySQL does, call it " +

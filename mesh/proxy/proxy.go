@@ -42,12 +42,13 @@ type Proxy struct {
 	rows    rows
 	memory  memoryBudget
 
+	dials    dials
+	balancer balancer
+
 	keyExchanges []tls.CurveID // nil: Go's default, which is post-quantum
 
 	// For captured listeners.
-	dials         dials
 	predials      predials
-	gateways      gateways
 	hosts         *hostnames.Resolver
 	sourceLookups atomic.Int32
 	unnamed       unnamed
@@ -85,6 +86,9 @@ func New(cfg Config) (*Proxy, error) {
 	if cfg.Now == nil {
 		cfg.Now = time.Now
 	}
+	if cfg.lookup == nil {
+		cfg.lookup = net.DefaultResolver.LookupNetIP
+	}
 	p := &Proxy{cfg: cfg, conns: map[*conn]struct{}{}, open: map[bool]int{}, bySource: map[string]int{}}
 	var err error
 	if p.keyExchanges, err = mesh.KeyExchanges(os.Getenv(mesh.PostQuantumVariable)); err != nil {
@@ -116,12 +120,12 @@ func (p *Proxy) Run(ctx context.Context) error {
 	failed := make(chan error, len(inbound)+len(outbound))
 	for i := range p.cfg.Inbound {
 		in := &p.cfg.Inbound[i]
-		p.inbound.Go(func() { failed <- p.accept(in.Listener, func(s *socket) { p.startInbound(in, s) }) })
+		r := in.route()
+		p.inbound.Go(func() { failed <- p.accept(in.Listener, func(s *socket) { p.startInbound(r, s) }) })
 	}
 	for i := range p.cfg.Outbound {
 		out := &p.cfg.Outbound[i]
-		dials := make(chan struct{}, maxDials)
-		p.outbound.Go(func() { failed <- p.accept(out.Listener, func(s *socket) { p.startOutbound(out, dials, s) }) })
+		p.outbound.Go(func() { failed <- p.accept(out.Listener, func(s *socket) { p.startOutbound(out, s) }) })
 	}
 	if m := p.cfg.Mesh; m != nil {
 		defer time.AfterFunc(m.StartGrace, p.started).Stop()
