@@ -4,6 +4,35 @@
 set -e
 case "${1:-}" in abort-*) exit 0 ;; esac
 
+# Up to 0.11.0, a proxy's outbound TCP listener admitted only the proxy's own user by default. Now the proxy must be
+# told, or it fails at its next start, which may be a reboot weeks after the upgrade. The empty variable means what the
+# default did. It does not go into proxy-USER.env, which would override the administrator's drop-ins, and which a
+# playbook may rewrite. The drop-in's name sorts before theirs.
+keep_proxy_users() {
+  units=/etc/systemd/system
+  for found in /etc/countersign/proxy-?*.env $units/countersign-proxy@?*.service.d \
+    $units/*.wants/countersign-proxy@?*.service; do
+    [ -e "$found" ] || [ -L "$found" ] || continue
+    unit=countersign-proxy@$(basename "$found" | sed -E 's/^(countersign-proxy@|proxy-)//; s/\.(env|service(\.d)?)$//').service
+    dropin=$units/$unit.d/00-users.conf
+    [ ! -e "$dropin" ] || continue
+    # A drop-in would override the administrator's own copy of the unit.
+    ! grep -qs '^[^#]*COUNTERSIGN_ALLOW_USERS' "$units/$unit" $units/countersign-proxy@.service || continue
+    [ -d "${dropin%/*}" ] || install -d -m 755 "${dropin%/*}"
+    printf '%s\n' "# Written by an upgrade, so that outbound TCP listeners still admit only the proxy's own user." \
+      '# docs/reference/upgrade-notes.md says when to delete it.' '[Service]' 'Environment=COUNTERSIGN_ALLOW_USERS=' \
+      >"$dropin.new"
+    chmod 644 "$dropin.new"
+    mv "$dropin.new" "$dropin"
+    echo "countersign: a proxy must now say who may use its outbound TCP listeners. $dropin keeps today's rule" >&2
+  done
+}
+# This happens once, so that later units must choose. A first installation has no user yet, and nothing to keep.
+if [ ! -e /etc/countersign/proxies.upgraded ]; then
+  ! getent passwd countersign >/dev/null || keep_proxy_users
+  install -D -m 644 /dev/null /etc/countersign/proxies.upgraded
+fi
+
 for user in countersign countersign-agent; do
   getent group $user >/dev/null || groupadd --system $user
   getent passwd $user >/dev/null ||

@@ -31,6 +31,8 @@ has_pkcs11() { "$1" version 2>/dev/null | grep -qw cgo; }
 if has_pkcs11 /usr/local/bin/countersign && ! has_pkcs11 usr/bin/countersign; then
   fail "the installed program has PKCS#11, but this build does not. Upgrade with countersign-pkcs11, or use --remove first"
 fi
+# As in reload.sh, which an older release's install.sh does not run when it replaces this release.
+grep -qs -e --same-user /usr/local/lib/systemd/system/countersign-proxy@.service || rm -f /etc/countersign/proxies.upgraded
 rm -rf /usr/local/share/doc/countersign # pages that this release no longer has
 find usr -type f | while read -r file; do
   to=/usr/local/${file#usr/}
