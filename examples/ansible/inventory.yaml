@@ -18,4 +18,4 @@ machines:
       proxy_flags: --inbound :9443=127.0.0.1:8080
     web-1:
       label: role=web
-      proxy_flags: --outbound 127.0.0.1:9000=api-1:9443,spiffe://{{ trust_domain }}/api
+      proxy_flags: --outbound 127.0.0.1:9000=api-1:9443,spiffe://{{ trust_domain }}/api --same-user

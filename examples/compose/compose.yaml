@@ -45,14 +45,14 @@ services:
     user: "10001:10001"
     command: >
       /countersign-agent exec --inbound :8443=127.0.0.1:8080 --outbound 127.0.0.1:9000=api:8443,spiffe://dev.test/api
-      -- python3 /app.py web
+      --same-user=false -- python3 /app.py web
 
   api:
     <<: *workload
     user: "10002:10002"
     command: >
       /countersign-agent exec --inbound :8443=127.0.0.1:8080 --outbound 127.0.0.1:9000=web:8443,spiffe://dev.test/web
-      -- python3 /app.py api
+      --same-user=false -- python3 /app.py api
 
 volumes:
   data: # the CA's keys and the admin socket

@@ -117,14 +117,14 @@ services:
     labels: {org.example.service: web}
     command: >
       /countersign-agent exec --inbound :8443=127.0.0.1:8080 --outbound 127.0.0.1:9000=api:8443,spiffe://example.org/api
-      -- python3 /app.py web
+      --same-user=false -- python3 /app.py web
 
   api:
     <<: *workload
     labels: {org.example.service: api}
     command: >
       /countersign-agent exec --inbound :8443=127.0.0.1:8080 --outbound 127.0.0.1:9000=web:8443,spiffe://example.org/web
-      -- python3 /app.py api
+      --same-user=false -- python3 /app.py api
 
 networks:
   ca: {internal: true} # only the agent reaches the member

@@ -42,7 +42,8 @@ spec:
     - name: proxy
       image: countersign-agent
       restartPolicy: Always            # it starts before the program, and ends after it
-      args: [proxy, --outbound, "127.0.0.1:9000=api.shop.svc:8443,spiffe://example.org/ns/shop/sa/api", --health, "0.0.0.0:8082"]
+      # Only this pod's containers can reach the listener, so it admits every user.
+      args: [proxy, --outbound, "127.0.0.1:9000=api.shop.svc:8443,spiffe://example.org/ns/shop/sa/api", --same-user=false, --health, "0.0.0.0:8082"]
       env: [{name: SPIFFE_ENDPOINT_SOCKET, value: "unix:///run/countersign/agent.sock"}]
       startupProbe: {httpGet: {path: /ready, port: 8082}, periodSeconds: 1, failureThreshold: 120}
       securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}

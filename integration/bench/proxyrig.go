@@ -209,7 +209,7 @@ func (r *rig) countersign(inbound bool, listen, target string, _ bool) (*cluster
 	if r.classical {
 		env = append(env, "GODEBUG=tlsmlkem=0")
 	}
-	return r.launch("proxy", env, r.program, "proxy", "--id", id, flag, route)
+	return r.launch("proxy", env, r.program, "proxy", "--id", id, flag, route, "--same-user")
 }
 
 // HAProxy gets one thread like our proxy, and the same cipher. The rest are its defaults. Its OpenSSL 3.0 has no

@@ -77,7 +77,7 @@ func (s *stage) startProxy(ctx context.Context, iss *issuer.Issuer, name, direct
 		return "", err
 	}
 	_, err := s.c.StartProxy(ctx, "proxy-"+name, s.c.Agents[0], []string{"COUNTERSIGN_DEV_POD=" + token},
-		direction, address+"="+target, "--drain", "0")
+		direction, address+"="+target, "--drain", "0", "--same-user")
 	return address, err
 }
 

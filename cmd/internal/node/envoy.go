@@ -37,7 +37,7 @@ not ask the agent.
 
 Envoy calls a program on loopback from 127.0.0.6, as the proxy does. Unlike the proxy, it cannot tell which user connects
 to an outbound TCP listener. So listen on unix:/PATH, or add --same-user=false if every user may call with the
-workload's identity. Neither is needed if you run this command in a pod or container with its own network.`,
+workload's identity, as in a pod or container with its own network.`,
 		Example: `  countersign-agent envoy bootstrap --inbound :8443=127.0.0.1:8080,protocol=http1 > envoy.yaml
   countersign-agent envoy bootstrap --outbound unix:/run/web/db.sock=db.shop:8443,spiffe://example.org/db > envoy.yaml`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -70,7 +70,7 @@ workload's identity. Neither is needed if you run this command in a pod or conta
 	f.StringArrayVar(&b.Outbound, "outbound", nil,
 		"`LISTEN=TARGET,ID`[,OPTION...]: accept plaintext, forward over mutual TLS to that SPIFFE ID only (repeatable)")
 	f.BoolVar(&sameUser, "same-user", false,
-		"=false allows outbound TCP listeners on a machine: every user of the machine can then use your identity")
+		"=false allows outbound TCP listeners: every user of the machine or pod can then use your identity")
 	f.BoolVar(&b.RemoteCallers, "allow-remote-callers", false,
 		"allow outbound listeners on non-loopback addresses: anyone who can connect then uses your identity")
 	f.StringVar(&at, "endpoint", "",

@@ -45,12 +45,14 @@ The proxy calls a program on loopback from 127.0.0.6, because many programs trus
 option source=IP chooses another address. The target localhost means 127.0.0.1, and the target [::1] needs source=.
 
 --outbound accepts plain connections and forwards them by mutual TLS to a target with the given SPIFFE ID. Add
-protocol=http2 for a gRPC server that does its own TLS.
+protocol=http2 for a gRPC server that does its own TLS. If the target's name has several addresses, the proxy spreads
+new connections over them, and passes over those that fail.
 
-Whoever connects to an outbound listener uses your identity, so a TCP listener accepts only the proxy's own user. Name
-other users with --allow-user or in $COUNTERSIGN_ALLOW_USERS, separated by commas. In a pod or a container that has its
-own network, every user is accepted unless you name some or add --same-user. A listener on unix:/PATH has mode 0600
-unless an option such as mode=0660 follows.
+Whoever connects to an outbound listener uses your identity, so you must say who may use a TCP listener. --same-user
+admits only the proxy's own user. --allow-user, or $COUNTERSIGN_ALLOW_USERS with commas, admits further users, and the
+variable may be empty. With these, a program that sends and closes at once can lose its data. --same-user=false loses
+nothing but admits every user, which suits a pod or container that has its own network. A listener on unix:/PATH needs
+no flag and loses nothing. It has mode 0600 unless an option such as mode=0660 follows.
 
 To call a pod in the mesh from a machine, add the option mesh to --outbound. If the target is the mesh's gateway, name
 the exported Service with mesh=SERVICE.NAMESPACE:PORT instead.
@@ -65,10 +67,11 @@ closes them.
 
 The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment.`,
 		Example: `  countersign-agent proxy --inbound :8443=127.0.0.1:8080
-  countersign-agent proxy --outbound 127.0.0.1:5432=db.shop:8443,spiffe://example.org/db
+  countersign-agent proxy --outbound 127.0.0.1:5432=db.shop:8443,spiffe://example.org/db --same-user
   countersign-agent proxy --outbound 127.0.0.1:9000=api.shop:8443,spiffe://example.org/api --allow-user www-data
   countersign-agent proxy --outbound unix:/run/web/.s.PGSQL.5432=db.shop:8443,spiffe://example.org/db
-  countersign-agent proxy --outbound 127.0.0.1:9000=gateway:8443,spiffe://example.org/ns/shop/sa/api,mesh=api.shop:80
+  countersign-agent proxy --same-user \
+    --outbound 127.0.0.1:9000=gateway:8443,spiffe://example.org/ns/shop/sa/api,mesh=api.shop:80
   countersign-agent proxy --inbound '[::]:8443=127.0.0.1:8080,xfcc' --inbound :9443=127.0.0.1:9090,protocol=http2
   countersign-agent proxy --inbound :8443=127.0.0.1:8080 --health 127.0.0.1:8082 \
     --metrics :9102 --metrics-reader spiffe://example.org/prometheus`,
@@ -151,13 +154,14 @@ time before it stops or signals its program. The old value must keep working dur
 withdrawn, there is no delay.
 
 The program can use systemd's Type=notify, watchdog and socket activation. docs/secrets/secrets.md has an example unit.
-If the program changes its user, as nginx does for its workers, name that user with --allow-user.
+A TCP listener of --outbound needs --same-user, or another flag that says who may use it. If the program changes its
+user, as nginx does for its workers, name that user with --allow-user.
 
 The program gets the terminal and the signals, writes no core files, and is killed if this process is. When it exits,
 the proxy drains its connections. The exit code is the program's: 128+N after signal N, 126 if it cannot be run, 127 if
 it is not found.`,
 		Example: `  countersign-agent exec --inbound :8443=127.0.0.1:8080 -- ./api --listen 127.0.0.1:8080
-  countersign-agent exec --outbound 127.0.0.1:0=db.shop:8443,spiffe://example.org/db,name=DB -- \
+  countersign-agent exec --outbound 127.0.0.1:0=db.shop:8443,spiffe://example.org/db,name=DB --same-user -- \
     sh -c 'psql -h 127.0.0.1 -p $COUNTERSIGN_OUTBOUND_DB_PORT'
   countersign-agent exec --secret shop/db-password=DB_PASSWORD --on-change exit --spread 5m -- ./app
   countersign-agent exec --secret 'database/shop#url=DATABASE_URL' --on-change exit -- ./app
@@ -235,7 +239,7 @@ func (p *proxyFlags) flags(cmd *cobra.Command, logLevel string) {
 		})
 	f.BoolVar(&p.SameUser, "same-user", false,
 		"outbound listeners accept only the proxy's own user and those of --allow-user; =false accepts all "+
-			"(default on for TCP, except in a pod or container with its own network)")
+			"(a TCP listener needs this or another flag that says who may use it)")
 	f.StringSliceVar(&p.Users, "allow-user", nil,
 		"name or ID of another `USER` who may call through the outbound TCP listeners; adds to $"+
 			runproxy.UsersVariable+" (repeatable)")

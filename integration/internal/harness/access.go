@@ -85,6 +85,9 @@ func (w *AccessWorld) ProxyOf(name, direction, target string, flags ...string) *
 	w.T.Helper()
 	p := &ProxyProcess{Service: name, Address: FreeAddress(w.T), Health: FreeAddress(w.T)}
 	p.flags = append([]string{direction, p.Address + "=" + target, "--health", p.Health, "--drain", "1s"}, flags...)
+	if direction == "--outbound" {
+		p.flags = append(p.flags, "--same-user=false") // tests call as several users, and some close at once
+	}
 	w.MustStartProxy(p)
 	return p
 }

@@ -90,14 +90,14 @@ func TestAccessTwoUsers(t *testing.T) {
 	if query(stranger, out, "select")() == nil {
 		t.Error("another user borrowed the identity")
 	}
-	byDefault, readyByDefault := harness.FreeAddress(t), harness.FreeAddress(t)
-	w.AwaitReady(w.Launch("web-default", env,
-		as(webUser, agent, "proxy", "--outbound", byDefault+toDB, "--health", readyByDefault)...), readyByDefault)
-	w.Must(query(webUser, byDefault, "select")())
-	if query(dbUser, byDefault, "select")() == nil {
-		t.Error("another user borrowed the identity from a proxy with default flags")
+	own, ownReady := harness.FreeAddress(t), harness.FreeAddress(t)
+	w.AwaitReady(w.Launch("web-alone", append(env, "COUNTERSIGN_ALLOW_USERS="),
+		as(webUser, agent, "proxy", "--outbound", own+toDB, "--health", ownReady)...), ownReady)
+	w.Must(query(webUser, own, "select")())
+	if query(dbUser, own, "select")() == nil {
+		t.Error("another user borrowed the identity from a proxy whose COUNTERSIGN_ALLOW_USERS is empty")
 	}
-	underExec := []string{"--outbound", "127.0.0.1:0" + toDB, "--", "sh", "-c",
+	underExec := []string{"--outbound", "127.0.0.1:0" + toDB, "--same-user", "--", "sh", "-c",
 		`psql -h $COUNTERSIGN_OUTBOUND_1_HOST -p $COUNTERSIGN_OUTBOUND_1_PORT -c 'select 6 * 7' postgres shop`}
 	w.Prints("42", slices.Concat(as(webUser, agent, "exec"), underExec)...)
 	if said, _ := w.Output(slices.Concat(as(stranger, agent, "exec", "--wait", "1s"),

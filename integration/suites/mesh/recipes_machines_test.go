@@ -72,7 +72,8 @@ func (vm machine) callsPods(page *recipe, staging *meshPlay) {
 	shop.prints(vm.as(billingUser), curl("9000"), curlReset)
 
 	proxy := func(port, route string) string {
-		return vm.start(reportUser, "countersign-agent proxy --outbound 127.0.0.1:"+port+"="+node.Address+":"+route)
+		return vm.start(reportUser,
+			"countersign-agent proxy --same-user --outbound 127.0.0.1:"+port+"="+node.Address+":"+route)
 	}
 	fails("9002", proxy("9002", "30443,"+shop.id("api")), "add the option mesh")
 	fails("9003", proxy("9003", "30443,"+shop.id("checkout")+",mesh=api.shop:80"), "presented the SPIFFE ID")
@@ -153,9 +154,6 @@ func (vm machine) as(user string) *harness.Terminal {
 	shell := *vm.p.m
 	shell.Dir = vm.dir
 	shell.Env = []string{"PATH=" + vm.dir + ":/usr/bin:/bin", "SPIFFE_ENDPOINT_SOCKET=unix://" + vm.dir + "/agent.sock"}
-	// On a test machine that was made from an image, the node looks like a container, whose proxies admit every user.
-	// Naming a user who is admitted anyway makes them check callers as on a real machine.
-	shell.Env = append(shell.Env, "COUNTERSIGN_ALLOW_USERS="+user)
 	shell.Launcher = []string{"setpriv", "--reuid", user, "--regid", user, "--clear-groups", "--pdeathsig", "KILL"}
 	return &shell
 }

@@ -91,7 +91,7 @@ func (m machine) checkMovedSocket() {
 	m.OK("countersign entry create -s agent:label:role:web -s unix:user:www-data --id " + id)
 	m.OK("countersign intention create --allow --from " + id + " --to " + id)
 	m.write("/etc/countersign/proxy-www-data.env", "SPIFFE_ENDPOINT_SOCKET=unix:///run/countersign/shared/agent.sock\n"+
-		"FLAGS=--inbound 127.0.0.1:9443=127.0.0.1:8081 --outbound 127.0.0.1:9000=127.0.0.1:9443,"+id)
+		"FLAGS=--inbound 127.0.0.1:9443=127.0.0.1:8081 --same-user --outbound 127.0.0.1:9000=127.0.0.1:9443,"+id)
 	m.OK("systemctl start countersign-proxy@www-data")
 
 	const call = "curl -fsS http://127.0.0.1:9000/live"

@@ -49,7 +49,8 @@ func TestAccess(t *testing.T) {
 func checkExec(w *harness.AccessWorld, db *harness.ProxyProcess) {
 	s := w.ExecAs("web",
 		`echo $(ulimit -Hc) $SPIFFE_ENDPOINT_SOCKET $COUNTERSIGN_SPIFFE_ID $COUNTERSIGN_OUTBOUND_DB; read n; exit $n`,
-		"--endpoint", w.Node.Endpoint(), "--outbound", "127.0.0.1:0="+db.Address+","+w.IDOf("db")+",name=db")
+		"--endpoint", w.Node.Endpoint(), "--outbound", "127.0.0.1:0="+db.Address+","+w.IDOf("db")+",name=db",
+		"--same-user")
 	s.Env = append(s.Env, "SPIFFE_ENDPOINT_SOCKET=")
 	out := &harness.ProxyProcess{Address: s.Piped().Says("0 " + w.Node.Endpoint() + " " + w.IDOf("web"))}
 	open := w.Hold(out)

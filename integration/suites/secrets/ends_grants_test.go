@@ -198,7 +198,7 @@ func (r *tableRow) newHolder(life string) *holder {
 		selectors = "idp:name:" + r.provider + ",idp:claim:sub:" + account
 	}
 	entry := []string{"-s", selectors, "--id", h.id, "--x509-ttl", life}
-	flags := []string{"--outbound", "127.0.0.1:0=" + r.echo.Address + "," + r.IDOf("echo")}
+	flags := []string{"--outbound", "127.0.0.1:0=" + r.echo.Address + "," + r.IDOf("echo"), "--same-user"}
 	if r.home == r.World {
 		flags = append(flags, "--secret-file", r.secret()+"=KEY", "--secret", "database/shop=LOGIN")
 		// By default exec ends when the login is revoked, and its connections would last only for the drain.

@@ -32,7 +32,7 @@ func TestSecretFilesEnd(t *testing.T) {
 	// run returns the file and the outbound address of a program that ends with its input.
 	run := func() (file, outbound string, endProgram func() error, kill func()) {
 		cmd := b.Command(b.Members[0], fmt.Sprintf(`exec countersign-agent exec --secret-file shop/key=KEY \
-			--outbound 127.0.0.1:0=%s,%s --handshake-timeout 10m --drain 10m \
+			--outbound 127.0.0.1:0=%s,%s --same-user --handshake-timeout 10m --drain 10m \
 			-- sh -c 'echo "$KEY $COUNTERSIGN_OUTBOUND_1"; read line'`, silent.Addr(), harness.ShopID))
 		in, _ := cmd.StdinPipe()
 		out, _ := cmd.StdoutPipe()

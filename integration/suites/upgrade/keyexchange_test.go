@@ -28,8 +28,8 @@ func TestSkewKeyExchange(t *testing.T) {
 	start := func(e end, name, direction, target string) *harness.ProxyProcess {
 		p := &harness.ProxyProcess{Address: harness.FreeAddress(t), Health: harness.FreeAddress(t)}
 		env := append(w.EnvOf(name), "GODEBUG="+e.godebug, "COUNTERSIGN_POST_QUANTUM="+e.postQuantum)
-		p.Process = w.Launch(name, env,
-			filepath.Join(e.bin, "countersign-agent"), "proxy", direction, p.Address+"="+target, "--health", p.Health)
+		p.Process = w.Launch(name, env, filepath.Join(e.bin, "countersign-agent"), "proxy",
+			direction, p.Address+"="+target, "--health", p.Health, "--same-user")
 		w.AwaitReady(p.Process, p.Health)
 		return p
 	}

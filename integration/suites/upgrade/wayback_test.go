@@ -44,7 +44,7 @@ func (p *proxiedCalls) replace(bin string) {
 	start := func(name, direction, target string) *harness.ProxyProcess {
 		x := &harness.ProxyProcess{Address: harness.FreeAddress(w.T), Health: harness.FreeAddress(w.T)}
 		x.Process = w.Launch(name, w.EnvOf(name), filepath.Join(bin, "countersign-agent"), "proxy",
-			direction, x.Address+"="+target, "--health", x.Health, "--drain", "1s")
+			direction, x.Address+"="+target, "--health", x.Health, "--drain", "1s", "--same-user")
 		w.AwaitReady(x.Process, x.Health)
 		return x
 	}

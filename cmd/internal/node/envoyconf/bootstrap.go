@@ -75,7 +75,7 @@ func (b Bootstrap) YAML(ctx context.Context) (string, error) {
 		case r.Listen.Path == "" && r.Listen.Port == 0, r.Listen.Path != "" && !isSocketPath(r.Listen.Path):
 			return "", invalid("%s: the listen address is invalid. It must have a port from 1 to 65535, or be a "+
 				"valid socket path in UTF-8", r.Flag)
-		case r.ChecksUser:
+		case r.Outbound && r.Listen.Path == "" && !b.AnyUser && !b.RemoteCallers:
 			return "", invalid("%s: every user of this machine could call with the workload's identity, because "+
 				"Envoy cannot check the user of a TCP connection. Listen on unix:/PATH instead of TCP. If every user "+
 				"may call, or if Envoy will run in a pod or container with its own network, add --same-user=false",

@@ -86,7 +86,7 @@ func TestBootstrapRefuses(t *testing.T) {
 }
 
 func TestBootstrapAdmitsEveryUserOnlyIfAsked(t *testing.T) {
-	t.Setenv(runproxy.UsersVariable, "0") // so that a proxy would check its callers in a container too
+	t.Setenv(runproxy.UsersVariable, "") // it is a choice for the proxy, but not one that Envoy could enforce
 	tcp, socket := []string{"127.0.0.1:1=db:2,spiffe://a/b"}, []string{"unix:/db=db:2,spiffe://a/b"}
 
 	_, err := Bootstrap{Socket: "/s", Outbound: tcp}.YAML(t.Context())

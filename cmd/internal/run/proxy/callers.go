@@ -9,57 +9,27 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"syscall"
 	"unicode"
 )
 
 // UsersVariable names further users who may call through the outbound listeners. It does what --allow-user does.
+// If it is set but empty, TCP listeners admit only the proxy's own user.
 const UsersVariable = "COUNTERSIGN_ALLOW_USERS"
+
+// errCallersUnnamed asks for a choice, because no default is both safe and lossless. See errCallerClosed.
+var errCallersUnnamed = errors.New(`must say who may use it, because every caller acts as this workload. Choose one:
+  --same-user        admits only the proxy's own user. A program that sends and closes at once can lose its data.
+  --allow-user USER  also admits that user, with the same risk. So does $` + UsersVariable + `, which may be empty.
+  --same-user=false  loses no data, but admits every user. Use it in a pod or container that has its own network.
+A listener on unix:/PATH needs no flag, keeps other users out, and loses no data`)
 
 // surroundings is what the proxy can see of the place where it runs.
 type surroundings struct {
-	root   fs.FS
-	getenv func(string) string
+	root      fs.FS
+	lookupEnv func(string) (string, bool)
 }
 
-func ownSurroundings() surroundings { return surroundings{os.DirFS("/"), os.Getenv} }
-
-// hasOwnLoopback reports whether the proxy runs in a pod or a container that has its own network. Only that workload's
-// processes can then reach a listener on loopback, and they often run as different users. In doubt the answer is no.
-func (s surroundings) hasOwnLoopback() bool {
-	has := func(path string) bool {
-		_, err := fs.Stat(s.root, path)
-		return err == nil
-	}
-
-	inPod := s.getenv("KUBERNETES_SERVICE_HOST") != ""
-	// A machine that was made from a container's image has the engine's marker too, so the network must also be that
-	// of the first process.
-	inContainer := (has(".dockerenv") || has("run/.containerenv")) && s.sharesNetworkWithInit()
-	// A container that has booted systemd is a machine, with services and users that do not belong together.
-	isMachine := has("run/systemd/system")
-	// The kernel shows this setting only in the host's network namespace. Comparing namespaces would need a process of
-	// the host, which a container cannot see.
-	_, err := fs.Stat(s.root, "proc/sys/net/core/netdev_max_backlog")
-	ownNetwork := errors.Is(err, fs.ErrNotExist) && has("proc/sys/net/core")
-
-	return (inPod || inContainer) && !isMachine && ownNetwork
-}
-
-// sharesNetworkWithInit reports whether process 1 is in this process's network namespace. The files in /proc/PID/net
-// have other inodes in each namespace, and every user may look at them, unlike /proc/PID/ns.
-func (s surroundings) sharesNetworkWithInit() bool {
-	inode := func(pid string) uint64 {
-		if info, err := fs.Stat(s.root, "proc/"+pid+"/net/dev"); err == nil {
-			if st, ok := info.Sys().(*syscall.Stat_t); ok {
-				return st.Ino
-			}
-		}
-		return 0
-	}
-	own := inode("self")
-	return own != 0 && own == inode("1")
-}
+func ownSurroundings() surroundings { return surroundings{os.DirFS("/"), os.LookupEnv} }
 
 // checkCallerFlags rejects flags that contradict each other about who may call.
 func (c *Config) checkCallerFlags() error {
@@ -76,20 +46,19 @@ func (c *Config) checkCallerFlags() error {
 	return nil
 }
 
-// allowedUsers returns the users who may connect to an outbound listener, or nil if the proxy does not check. Whoever
-// connects acts as the workload, so by default no other user of the machine may. A Unix socket has its mode for that.
-func (c *Config) allowedUsers(listen address, s surroundings) ([]uint32, error) {
-	fromVariable := strings.FieldsFunc(s.getenv(UsersVariable), func(r rune) bool {
-		return r == ',' || unicode.IsSpace(r)
-	})
+// allowedUsers returns the users who may connect to an outbound route's listener, or nil if the proxy does not check.
+// A Unix socket has its mode for that.
+func (c *Config) allowedUsers(r *route, s surroundings) ([]uint32, error) {
+	variable, hasVariable := s.lookupEnv(UsersVariable)
 	switch {
 	case c.SameUser:
-	case c.AnyUser, c.RemoteCallers, listen.path != "":
+	case c.AnyUser, c.RemoteCallers, r.listen.path != "":
 		return nil, nil
-	case len(c.Users)+len(fromVariable) == 0 && s.hasOwnLoopback():
-		return nil, nil
+	case len(c.Users) == 0 && !hasVariable:
+		return nil, fmt.Errorf("%s listens on TCP, and %w", r.flag, errCallersUnnamed)
 	}
 
+	fromVariable := strings.FieldsFunc(variable, func(r rune) bool { return r == ',' || unicode.IsSpace(r) })
 	flagged, err := lookupUsers("--allow-user", c.Users)
 	if err != nil {
 		return nil, err
@@ -113,7 +82,7 @@ func (c *Config) allowedUsers(listen address, s surroundings) ([]uint32, error) 
 func (s surroundings) uidOfOutsiders() (uint32, bool) {
 	mapping, err := fs.ReadFile(s.root, "proc/self/uid_map")
 	mapsAll := slices.Equal(strings.Fields(string(mapping)), []string{"0", "0", "4294967295"})
-	if err != nil || mapsAll || s.hasOwnLoopback() { // a kernel without user namespaces lacks the file
+	if err != nil || mapsAll { // a kernel without user namespaces lacks the file
 		return 0, false
 	}
 

@@ -37,7 +37,6 @@ type Route struct {
 	Protocol       proxy.Protocol // of an outbound route
 	ServerName     string         // of an outbound route with the option mesh
 	Mode           uint32         // of a Unix socket
-	ChecksUser     bool           // only certain users may connect to the listener of an outbound route
 }
 
 // ParseRoutes reads c.Inbound and c.Outbound, in that order. The error wraps identity.ErrInvalid.
@@ -51,7 +50,6 @@ func ParseRoutes(ctx context.Context, c *Config) (out []Route, _ error) {
 			Flag: r.flag, Outbound: r.outbound, Options: r.in, ID: r.id, Protocol: r.protocol, Mode: uint32(r.mode),
 			Listen: Address{r.listen.host, r.listen.port, r.listen.path},
 			Target: Address{Host: r.target.host, Port: r.target.port}, ServerName: r.serverName,
-			ChecksUser: r.users != nil,
 		})
 	}
 	return out, nil

@@ -80,6 +80,9 @@ var errCallerClosed = errors.New("the caller closed its socket before the proxy 
 	"that it sent is lost. If a program sends without waiting for an answer, listen on unix:/PATH instead of TCP, " +
 	"or admit every user with --same-user=false")
 
+var errOutOfFiles = errors.New("cannot look up the caller's user, because there are too many open files. Raise the " +
+	"limit (ulimit -n, or LimitNOFILE= in a unit), or lower --max-connections")
+
 // refusals counts the callers that the outbound listeners have refused.
 type refusals struct{ otherUser, unknownUser atomic.Uint64 }
 
@@ -135,18 +138,58 @@ func tryUserLookup(l net.Listener) error {
 	if !ok {
 		return nil
 	}
-	_, err := socketOwner(own, &net.TCPAddr{IP: own.IP})
+	_, err := findSocket(own, &net.TCPAddr{IP: own.IP})
+	if err != nil && !errors.Is(err, errOutOfFiles) {
+		return fmt.Errorf("%w. Let the proxy use AF_NETLINK, listen on unix:/PATH instead of TCP, or admit every user "+
+			"with --same-user=false", err)
+	}
 	return err
 }
 
 // callerUID returns the user who made the socket at the other end of c.
-func callerUID(c net.Conn) (uid uint32, err error) {
-	u, ok := c.(*net.UnixConn)
-	if !ok {
-		return socketOwner(c.RemoteAddr().(*net.TCPAddr), c.LocalAddr().(*net.TCPAddr))
+func callerUID(c net.Conn) (uint32, error) {
+	if u, ok := c.(*net.UnixConn); ok {
+		cred, err := peercred.Of(u)
+		return cred.Uid, err
 	}
-	cred, err := peercred.Of(u)
-	return cred.Uid, err
+
+	caller, err := findSocket(c.RemoteAddr().(*net.TCPAddr), c.LocalAddr().(*net.TCPAddr))
+	if errors.Is(err, unix.ENOENT) { // the caller has reset the connection
+		return 0, errCallerClosed
+	} else if err != nil {
+		return 0, err
+	}
+
+	// The kernel finds a socket by its addresses, and those are used again. One user can send a request and abort, and
+	// an allowed user can then connect from the same port, while the request still waits in c. That later socket cannot
+	// finish its handshake before c has been reset, because c has the addresses until then. So the socket is the
+	// caller's if it had finished its handshake, and c is still open afterwards. The order of the two looks matters.
+	//
+	// The state also rules out a listener on the caller's port, with which the kernel answers if nothing else matches.
+	connected := slices.Contains([]uint8{unix.BPF_TCP_ESTABLISHED, unix.BPF_TCP_FIN_WAIT1, unix.BPF_TCP_FIN_WAIT2},
+		caller.State)
+	// A closed socket has no inode, and the kernel gives it to root once it has forgotten the user. Since Linux 6.17
+	// that happens only when our side has acknowledged the close, about 40 ms later.
+	forgotten := caller.Inode == 0 && caller.UID == 0
+	if !connected || forgotten || !isOpen(c.(*net.TCPConn)) {
+		return 0, errCallerClosed
+	}
+	return caller.UID, nil
+}
+
+// isOpen reports whether c has not been reset. The other side may have ended its direction.
+func isOpen(c *net.TCPConn) bool {
+	raw, err := c.SyscallConn()
+	if err != nil {
+		return false
+	}
+
+	var info *unix.TCPInfo
+	err = control(raw, func(fd int) (err error) {
+		info, err = unix.GetsockoptTCPInfo(fd, unix.IPPROTO_TCP, unix.TCP_INFO)
+		return err
+	})
+	return err == nil && info.State != unix.BPF_TCP_CLOSE
 }
 
 // The messages of sock_diag(7): inet_diag_sockid, inet_diag_req_v2 and inet_diag_msg.
@@ -165,14 +208,14 @@ type (
 	}
 	diagAnswer struct {
 		Header              unix.NlMsghdr
-		_                   [4]uint8
+		_, State, _, _      uint8
 		Socket              diagSocket
 		_, _, _, UID, Inode uint32
 	}
 )
 
-// socketOwner asks the kernel for one TCP socket by its addresses. The cost does not grow with the number of sockets.
-func socketOwner(from, to *net.TCPAddr) (uint32, error) {
+// findSocket asks the kernel for one TCP socket by its addresses. The cost does not grow with the number of sockets.
+func findSocket(from, to *net.TCPAddr) (diagAnswer, error) {
 	req := diagRequest{Family: unix.AF_INET6, Protocol: unix.IPPROTO_TCP, States: ^uint32(0)}
 	req.Header = unix.NlMsghdr{Len: uint32(binary.Size(req)), Type: unix.SOCK_DIAG_BY_FAMILY, Flags: unix.NLM_F_REQUEST}
 	if from.IP.To4() != nil {
@@ -183,22 +226,14 @@ func socketOwner(from, to *net.TCPAddr) (uint32, error) {
 	copy(req.Socket.To[:], to.AddrPort().Addr().Unmap().AsSlice())
 	binary.BigEndian.PutUint16(req.Socket.FromPort[:], uint16(from.Port))
 	binary.BigEndian.PutUint16(req.Socket.ToPort[:], uint16(to.Port))
+
 	answer, err := askSockDiag(&req)
-	if errors.Is(err, unix.ENOENT) && to.Port != 0 { // the caller has reset the connection
-		return 0, errCallerClosed
+	if errors.Is(err, unix.EMFILE) || errors.Is(err, unix.ENFILE) {
+		return answer, errOutOfFiles
+	} else if err != nil {
+		return answer, fmt.Errorf("cannot look up the caller's user in the kernel (%w)", err)
 	}
-	if err != nil {
-		return 0, fmt.Errorf("cannot look up the caller's user in the kernel (%w). Let the proxy use AF_NETLINK, "+
-			"listen on unix:/PATH instead of TCP, or admit every user with --same-user=false", err)
-	}
-	// Without an exact match the kernel answers with a listener on that port. A closed socket has no inode, and the
-	// kernel gives it to root once it has forgotten the user. Since Linux 6.17 that happens only when our side has
-	// acknowledged the close, about 40 ms later, so a program that sends and closes at once can still be admitted.
-	forgotten := answer.Inode == 0 && answer.UID == 0
-	if answer.Socket.ToPort != req.Socket.ToPort || forgotten {
-		return 0, errCallerClosed
-	}
-	return answer.UID, nil
+	return answer, nil
 }
 
 func askSockDiag(req *diagRequest) (answer diagAnswer, err error) {

@@ -8,6 +8,7 @@ import (
 	"net"
 	"os"
 	"strings"
+	"syscall"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -94,5 +95,92 @@ func TestLostDataIsReportedBesideOtherRefusals(t *testing.T) {
 	}
 	if !strings.Contains(log.String(), errCallerClosed.Error()) {
 		t.Errorf("the log does not report the lost data: %s", log.String())
+	}
+}
+
+// TestUserCheckRacesPortReuse asks for the user of a connection again and again, while its caller aborts and this
+// process's user connects from the same port. Only root can make the first socket another user's. For anybody else,
+// the test covers just the state after the race.
+func TestUserCheckRacesPortReuse(t *testing.T) {
+	l := must(listen(address{host: "127.0.0.1"}, 0))
+	defer l.Close()
+	self, stranger := uint32(os.Geteuid()), uint32(cmp.Or(os.Geteuid(), 1))
+	asStranger := net.Dialer{
+		LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)},
+		Control: func(_, _ string, c syscall.RawConn) error {
+			return control(c, func(fd int) error { return unix.Fchown(fd, int(stranger), -1) })
+		},
+	}
+	abort := func(c net.Conn) {
+		_ = c.(*net.TCPConn).SetLinger(0)
+		c.Close()
+	}
+
+	reuses := 0
+	for range 1000 {
+		first, err := asStranger.Dial("tcp", l.Addr().String())
+		if errors.Is(err, unix.EPERM) || errors.Is(err, unix.EINVAL) {
+			t.Skipf("cannot give a socket to another user: %v", err)
+		}
+		must(must(first, err).Write([]byte("the stranger's request")))
+		waiting := must(l.Accept())
+		if uid, err := callerUID(waiting); err != nil || uid != stranger {
+			t.Fatalf("the first caller has uid %d (%v), want %d", uid, err, stranger)
+		}
+
+		reused := make(chan net.Conn, 1)
+		go func() {
+			abort(first)
+			samePort := net.Dialer{LocalAddr: first.LocalAddr()}
+			second, _ := samePort.Dial("tcp", l.Addr().String()) // another process may have taken the port
+			reused <- second
+		}()
+		for len(reused) == 0 {
+			if uid, err := callerUID(waiting); err == nil && uid != stranger {
+				t.Fatalf("during the reuse of its port, the connection of uid %d passed as that of %d", stranger, uid)
+			}
+		}
+		if uid, err := callerUID(waiting); !errors.Is(err, errCallerClosed) {
+			t.Fatalf("after the reuse of its port, the aborted connection has uid %d (%v), want a refusal", uid, err)
+		}
+		waiting.Close()
+
+		if second := <-reused; second != nil {
+			reuses++
+			accepted := must(l.Accept())
+			if uid, err := callerUID(accepted); err != nil || uid != self {
+				t.Fatalf("the second caller has uid %d (%v), want %d", uid, err, self)
+			}
+			abort(second)
+			accepted.Close()
+		}
+	}
+	if reuses == 0 {
+		t.Error("no port was used twice, so the test has shown nothing")
+	}
+}
+
+func TestLackOfDescriptorsAdvisesAHigherLimit(t *testing.T) {
+	l := must(listen(address{host: "127.0.0.1"}, 0))
+	defer l.Close()
+	caller, accepted := must(net.Dial("tcp", l.Addr().String())), must(l.Accept())
+	defer caller.Close()
+	defer accepted.Close()
+
+	var limit unix.Rlimit
+	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &limit); err != nil {
+		t.Fatal(err)
+	}
+	lowered := unix.Setrlimit(unix.RLIMIT_NOFILE, &unix.Rlimit{Max: limit.Max})
+	atStart := tryUserLookup(l)
+	_, atCall := callerUID(accepted)
+	if err := errors.Join(lowered, unix.Setrlimit(unix.RLIMIT_NOFILE, &limit)); err != nil {
+		t.Fatal(err)
+	}
+
+	for _, err := range []error{atStart, atCall} {
+		if !errors.Is(err, errOutOfFiles) || strings.Contains(err.Error(), "--same-user") {
+			t.Errorf("error = %v, want only the advice to raise the limit", err)
+		}
 	}
 }

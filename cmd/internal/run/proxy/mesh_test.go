@@ -189,7 +189,7 @@ func TestPodMetricsAreForReaders(t *testing.T) {
 	for id, want := range map[string]bool{webID: true, dbID: false, "": false} {
 		address := fmt.Sprint("127.0.0.1:", db.pod.MetricsPort())
 		if id != "" {
-			r := newRig(t, Config{Outbound: []string{"127.0.0.1:0=" + address + "," + dbID}})
+			r := newRig(t, Config{AnyUser: true, Outbound: []string{"127.0.0.1:0=" + address + "," + dbID}})
 			r.run(true)
 			r.svids <- issue(id)
 			if err := r.awaitReady(t.Context(), time.Minute); err != nil {

@@ -109,6 +109,11 @@ func (s *Service) parse(ctx context.Context, c *Config) (id spiffeid.ID, err err
 	if s.routes, err = c.completeRoutes(ctx); err != nil {
 		return id, err
 	}
+	for _, r := range s.routes[len(c.Inbound):] {
+		if r.users, err = c.allowedUsers(r, ownSurroundings()); err != nil {
+			return id, err
+		}
+	}
 	return id, c.Monitoring.parse()
 }
 
@@ -117,14 +122,6 @@ func (c *Config) completeRoutes(ctx context.Context) ([]*route, error) {
 	routes, err := parseRoutes(ctx, c)
 	if err != nil {
 		return nil, err
-	}
-	for _, r := range routes {
-		if !r.outbound {
-			continue
-		}
-		if r.users, err = c.allowedUsers(r.listen, ownSurroundings()); err != nil {
-			return nil, err
-		}
 	}
 	return routes, chooseSources(ctx, routes, net.DefaultResolver.LookupNetIP)
 }

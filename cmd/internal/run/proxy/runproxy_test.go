@@ -249,7 +249,7 @@ func TestOutboundWaitsForRevoked(t *testing.T) {
 	db.run(false)
 	db.svids <- issue(dbID)
 	db.rules <- wireSet("allow")
-	web := newRig(t, Config{Outbound: []string{"127.0.0.1:0=" + db.bound(0) + "," + dbID}})
+	web := newRig(t, Config{AnyUser: true, Outbound: []string{"127.0.0.1:0=" + db.bound(0) + "," + dbID}})
 	web.run(false)
 	web.svids <- issue(webID)
 	web.expect("", false)
