@@ -66,11 +66,22 @@ type Server struct {
 	Log          Log           `yaml:"log"`
 	Traces       Traces        `yaml:"traces"`
 
-	dir string
+	dir       string
+	backupKey []byte
 }
 
 // Dir returns the absolute path of the directory that holds the member's file. It is empty unless LoadServer read it.
 func (c *Server) Dir() string { return c.dir }
+
+// WithBackupKey returns a copy of c in which a key that the user has given to a command stands in for backup.key.
+func (c *Server) WithBackupKey(key []byte) *Server {
+	with := *c
+	with.Backup.Key, with.backupKey = "-", key
+	return &with
+}
+
+// GivenBackupKey returns the key of WithBackupKey, or nil.
+func (c *Server) GivenBackupKey() []byte { return c.backupKey }
 
 // The values of ca.rotation.
 const (

@@ -36,19 +36,23 @@ x-workload: &workload
   depends_on: [agent]
 
 services:
-  # "up" never runs this service, so lost volumes cannot lead to a second CA. Run it once, with: docker compose run --rm init
-  init:
+  # "up" never runs these two services, so lost volumes cannot lead to a second CA. Both read the backup key from their
+  # standard input. Run the first once, with: docker compose run --rm -T init < backup.key
+  init: &setup
     <<: *step
     profiles: [setup]
-    command: >
-      init first --ensure --production --name member --advertise member
-      --shared-file /member.yaml --backup-key-file /project/backup.key
-    cap_add: [DAC_READ_SEARCH] # to read your private copy of the backup key
+    command: init first --ensure --name member --advertise member --shared-file /member.yaml --backup-key-file -
     volumes:
-      - ./:/project:ro # for backup.key, which you delete after the first start
       - ./member.yaml:/member.yaml:ro
       - settings:/etc/countersign
       - data:/data
+      - ./backups:/backups:ro
+
+  restore:
+    <<: *setup
+    command: >
+      init restore /backups/member --ensure --name member --advertise member
+      --shared-file /member.yaml --backup-key-file -
 
   member:
     <<: *countersign

@@ -65,7 +65,7 @@ func (d *drill) restore() {
 	}
 
 	m := d.bootWithPackage(lost[0].name)
-	m.follow("install/linux: init first", "ca-1", m.name)
+	m.run(d.initCommand("init first", "ca-1", m.name))
 	d.configureMember(m)
 	m.run("install -d -o countersign -g countersign -m 700 " + dataDir)
 	m.writePrivate(dataDir+"/revocations.json", revoked, "countersign")

@@ -29,7 +29,7 @@ func (d *drill) install() {
 	if d.plan.has("company") {
 		d.makeCompanyRoot(first)
 	}
-	first.follow("install/linux: init first")
+	first.run(d.initCommand("init first"))
 	d.configureMember(first)
 	d.startMember(first)
 	d.addMember("ca-2", first)
@@ -46,6 +46,16 @@ func (d *drill) install() {
 		f.failures = nil // its server may have started after it
 	}
 	d.checkIsQuiet()
+}
+
+// initCommand returns one of the manual's init commands, for a machine whose settings the drill edits before the start.
+// Those settings have the drill's own schedule and backup key.
+func (d *drill) initCommand(words string, values ...string) string {
+	command := d.manual.command("install/linux: "+words, values...)
+	if words == "init join" && !strings.Contains(command, "--trust-domain") {
+		command += " --no-backups --trust-domain example.org" // the cluster may be below feature level 11
+	}
+	return strings.NewReplacer(" --start", "", "--backup-key-file backup.key", "--no-backups").Replace(command)
 }
 
 func (d *drill) bootWithPackage(name string) *machine {
@@ -99,7 +109,7 @@ func (d *drill) addMember(name string, existing *machine) {
 	m := d.bootWithPackage(name)
 	existing.follow("install/linux: token create --server")
 	m.writePrivate("/tmp/join", existing.read("/tmp/join"), "root")
-	m.follow("install/linux: init join", "ca-2", name)
+	m.run(d.initCommand("init join", "ca-2", name))
 	d.configureMember(m)
 	d.startMember(m)
 	d.awaitHealthy()
@@ -129,7 +139,7 @@ func agentToken(member, m *machine) string {
 
 func (d *drill) addAgent(member, m *machine) *machine {
 	m.writePrivate("/tmp/join", agentToken(member, m), "root")
-	_, initAgent, _ := strings.Cut(d.manual.command("install/linux: init agent --token-file"), "|")
+	_, initAgent, _ := strings.Cut(d.initCommand("init agent --token-file"), "|")
 	m.run("cat join |" + initAgent)
 	m.follow("install/linux: systemctl enable --now countersign-agent")
 	if strings.HasPrefix(member.name, "ca-") {

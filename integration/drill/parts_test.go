@@ -100,8 +100,7 @@ func (d *drill) installEnvoy() {
 
 // startCluster starts another cluster, of one member.
 func (d *drill) startCluster(m *machine, trustDomain, settings string) {
-	initFirst := d.manual.command("install/linux: init first", "domain example.org", "domain "+trustDomain,
-		"ca-1", m.name)
+	initFirst := d.initCommand("init first", "domain example.org", "domain "+trustDomain, "ca-1", m.name)
 	alone, _, _ := strings.Cut(initFirst, " --peers")
 	m.run(alone)
 	m.write(serverYAML, fmt.Sprintf("%sx509_ttl: %s\njwt_ttl: 1m\n%s", m.read(serverYAML), svidTTL, settings))

@@ -332,7 +332,7 @@ func TestRestoreSpendsTheGrant(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := dirOf(t, c).WithdrawGrant(time.Now()); err != nil {
+	if err := firststart.CancelForRestore(c.DataDir, time.Now()); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := dirOf(t, c).Restore(t.Context(), c, saved, time.Now(), nil); err == nil {

@@ -38,6 +38,8 @@ restored without that key, so keep a copy of the key elsewhere.`,
 	return cmd
 }
 
+const keyFlagHelp = "the key that decrypts the backup: - for standard input, or a URI such as file:/PATH"
+
 // backupTime limits the duration of a backup. The member aborts a stalled transfer sooner.
 const backupTime = 24 * time.Hour
 
@@ -125,7 +127,7 @@ func (a *admin) readOwnKey(cmd *cobra.Command, file string) ([]byte, error) {
 		return nil, fmt.Errorf("%w: only the local admin can use --key-file. Run the command on the member",
 			identity.ErrInvalid)
 	}
-	return readBackupKey(file, cmd.InOrStdin())
+	return cli.ReadKey("the key file", file, cmd.InOrStdin())
 }
 
 // requestBackup asks for a backup that key encrypts, or the member's own backup key if key is nil.
@@ -215,15 +217,15 @@ func backupInspect(a *admin) *cobra.Command {
 		Long: `Show a backup's header and check the file's length. Without the key, the header is not authenticated: only its checksum
 is checked. With the key (--key, or a member's configuration), verify the whole backup and count its records.`,
 		Example: `  countersign backup inspect countersign.backup
-  countersign backup inspect countersign.backup --key file:/media/key/kek
+  countersign backup inspect countersign.backup --key - < backup.key
   countersign backup inspect countersign.backup -c /etc/countersign/server.yaml -o json`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			c, err := optionalConfig(file)
 			if err != nil {
 				return err
 			}
-			if key != "" {
-				c.Backup.Key = key
+			if c, err = withKeyFlag(cmd, c, key); err != nil {
+				return err
 			}
 			f, err := backups.Open(cmd.Context(), c.Backup, args[0])
 			if err != nil {
@@ -246,7 +248,7 @@ is checked. With the key (--key, or a member's configuration), verify the whole 
 			return withFileName(args[0], backups.CheckRestorable(r.State.Authorities))
 		},
 	}, behaviour{files: readsFiles})
-	inspect.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, such as file:/media/key/kek")
+	inspect.Flags().StringVar(&key, "key", "", keyFlagHelp)
 	inspect.Flags().StringVarP(&file, "config", "c", "", "configuration file of a member that has the backup's key")
 	return inspect
 }

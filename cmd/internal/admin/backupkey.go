@@ -1,17 +1,16 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"fmt"
-	"io"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/keyfile"
+	"countersign.io/countersign/config"
 )
 
 func backupKeyCommand(a *admin) *cobra.Command {
@@ -38,7 +37,7 @@ If the cluster has this key already, the command changes nothing. If it has anot
   countersign backup key set new.key --replace
   kubectl exec -i -n countersign countersign-0 -- /countersign backup key set - < backup.key`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			key, err := readBackupKey(args[0], cmd.InOrStdin())
+			key, err := cli.ReadKey("the key file", args[0], cmd.InOrStdin())
 			if err != nil {
 				return err
 			}
@@ -59,26 +58,15 @@ If the cluster has this key already, the command changes nothing. If it has anot
 	return set
 }
 
-func readBackupKey(file string, stdin io.Reader) ([]byte, error) {
-	if file != "-" {
-		return keyfile.Read("the key file", file)
+// withKeyFlag returns the settings whose keys decrypt a backup, given the value of --key.
+func withKeyFlag(cmd *cobra.Command, c *config.Server, uri string) (*config.Server, error) {
+	if uri == "-" {
+		key, err := cli.ReadKey("--key", uri, cmd.InOrStdin())
+		return c.WithBackupKey(key), err
 	}
-	if cli.IsTerminal(stdin) {
-		return nil, fmt.Errorf("%w: a terminal would show the key. Give a file, or redirect standard input",
-			identity.ErrInvalid)
-	}
-
-	text, err := io.ReadAll(io.LimitReader(stdin, keyfile.MaxBytes+1))
-	defer clear(text)
-	if err != nil {
-		return nil, fmt.Errorf("reading standard input: %w", err)
-	}
-	key, ok := keyfile.Decode(text)
-	if !ok {
-		return nil, fmt.Errorf("%w: standard input must contain %s, but has %d bytes of something else. With "+
-			"\"kubectl exec\", add -i", identity.ErrInvalid, keyfile.Forms, len(text))
-	}
-	return key, nil
+	with := *c
+	with.Backup.Key = cmp.Or(uri, c.Backup.Key)
+	return &with, nil
 }
 
 func describeKeyChange(res *adminv1.SetBackupKeyResponse) string {

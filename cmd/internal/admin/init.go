@@ -20,31 +20,30 @@ import (
 func initCommand() *cobra.Command {
 	var a setup.Answers
 	var out cli.Output
-	roles := []string{setup.RoleFirst, setup.RoleJoin, setup.RoleAgent}
 	cmd := &cobra.Command{
-		Use: "init [first|join|agent]", Short: "Write the first configuration of a member or an agent",
-		Args: cobra.MaximumNArgs(1), ValidArgs: roles,
-		Long: `Write the configuration of this machine: server.yaml for the first member of a new cluster or for a
-member that joins one, agent.yaml for an agent. On a terminal the command asks for any setting that the flags do not
-give. It stores a join token beside the configuration, where only the service can read it, and prints how to start the
-service.
+		Use: "init [first|join|agent|restore DIR]", Short: "Set up a member or an agent on this machine",
+		Args: cobra.MaximumNArgs(2), ValidArgs: setup.Roles(),
+		Long: `Set up this machine as the first member of a new cluster, as a member that joins one, as an agent, or as the first
+member of a cluster that you restore from the backups in DIR. On a terminal the command asks for any setting that the
+flags do not give. It writes server.yaml or agent.yaml, and stores any join token and keys beside that file, where only
+the service can read them. It overwrites no configuration but the unedited file that the package installed.
 
-It overwrites no configuration but the unedited file that the package installed. A new member gets a seal key, in the
-file kek beside the configuration. A new first member may create a CA once. That grant is kept in the data directory, so
-mount its disk before you run init.
+"init first" needs --backup-key-file, or --no-backups for a CA that you can afford to lose. init stores the backup key
+encrypted with the member's new seal key, and never generates or replaces one. The member may then create a CA once.
+That grant is kept in the data directory, so mount its disk before you run init.
 
---production sets a new member up with a backup every 6 hours into /var/lib/countersign-backup. Settings that
---shared-file has are left to that file. With --start, it also enables the timers for "check" and
-"backup rehearse". To restore a backup, omit --start until "backup restore" has succeeded.
+"init join" needs only the token and the member's address. Below feature level 11, it also needs --trust-domain.
 
---backup-key-file gives a new cluster its backup key, which --production requires. init stores the key encrypted with the
-seal key, and never generates or replaces one. A member that joins gets the key from the cluster, and init refuses a
-different one. Only if the cluster has no backup key does "init join --production" need the file. Once
-the member has data, --ensure accepts that the file is gone.
+"init restore" takes the flags of "init first", and chooses a backup as "backup restore" does. Even if it fails, the
+member creates no CA. No member of the lost cluster may be running, or start later with its old data.
 
-With --ensure, a script can repeat the command. A machine that has joined needs no token and is left alone, and one
-that has never joined gets the new token. Flags that contradict the existing file are an error. In the output of
--o json, "changed" says whether the command wrote a file, or enabled or started the service.
+A new member saves a backup every 6 hours into /var/lib/countersign-backup, unless it joins a cluster that has no backup
+key. Settings that --shared-file has are left to that file. For a member with scheduled backups, --start also enables
+the timers for "check" and "backup rehearse".
+
+With --ensure, a script can repeat the command. A machine that has joined or was restored needs no token or key and is
+left alone, and one that has never joined gets the new token. Flags that contradict the existing file are an error. In
+the output of -o json, "changed" says whether the command wrote a file, or enabled or started the service.
 
 For an agent, --name records the machine's name in the file agent.name. Give the name that the token has. On a clone
 of that machine, --ensure with another name then fails. --replace-token with --name changes the recorded name.
@@ -55,16 +54,20 @@ script that runs unattended.
 With --start, the exit code is 5 if the service is not ready in time. The service then keeps trying, except for a first
 member without data, which is stopped and disabled. That also happens if the command is interrupted.`,
 		Example: `  countersign init
-  countersign init first --trust-domain example.org --advertise ca-1.example.org --peers ca-2.example.org,ca-3.example.org
-  countersign init first --trust-domain example.org --name ca-1 --production --backup-key-file backup.key --start
-  countersign init join --trust-domain example.org --advertise ca-2.example.org --token-file join
-  countersign init join --trust-domain example.org --shared-file /etc/countersign/shared.yaml --token-file join
+  countersign init first --trust-domain example.org --advertise ca-1.example.org --backup-key-file - --start < backup.key
+  countersign init join --advertise ca-2.example.org --token-file join --start
+  countersign init join --shared-file /etc/countersign/shared.yaml --token-file join
+  countersign init restore backups --trust-domain example.org --advertise ca-1.example.org --backup-key-file saved.key
   countersign token create --agent --name web-1 | countersign init agent --name web-1 --token-file - --ensure --start
   countersign init agent --replace-token --token-file join`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 {
 				a.Role = args[0]
 			}
+			if len(args) > 1 {
+				a.Backup = args[1]
+			}
+			a.JSON = out.JSON()
 			if cmd.Flags().Changed("wait") && !a.Start {
 				return fmt.Errorf("%w: --wait requires --start", identity.ErrInvalid)
 			}
@@ -95,9 +98,10 @@ member without data, which is stopped and disabled. That also happens if the com
 	f.StringSliceVar(&a.Peers, "peers", nil,
 		"HOST or HOST:PORT of the members that will join the first; while one answers, it creates no second CA")
 	f.BoolVar(&a.Production, "production", false,
-		"give a new member scheduled backups, and with --start the timers that check and rehearse them")
+		"insist on scheduled backups, also for an existing member or in a cluster without a backup key")
+	f.BoolVar(&a.NoBackups, "no-backups", false, "schedule no backups for a new member, and enable no timers")
 	f.StringVar(&a.BackupKeyFile, "backup-key-file", "",
-		"file with the cluster's backup key: 32 bytes as base64, hex or raw")
+		"file with the cluster's backup key (32 bytes as base64, hex or raw), - for standard input")
 	f.BoolVar(&a.Ensure, "ensure", false, "do only what is missing, so that the command can be repeated")
 	f.BoolVar(&a.ReplaceToken, "replace-token", false, "give an agent a new token, even if it has joined or is banned")
 	f.BoolVar(&a.Start, "start", false, "enable and start the systemd service, and wait until it is ready")

@@ -3,15 +3,18 @@
 package admin
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"sync"
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/configcheck"
 	"countersign.io/countersign/cmd/internal/otlp"
 	"countersign.io/countersign/cmd/internal/service"
@@ -67,15 +70,25 @@ func (use fileUse) asOwner(cmd *cobra.Command, run func() error) error {
 	}
 
 	asCaller := sync.OnceValue(run)
+	var stdin io.Reader = os.Stdin
 	switch use {
 	case createsFiles:
 		if err := service.MakeStateDir(cmd.Context(), "countersign", file, c.DataDir); err != nil {
 			return err
 		}
 	case readsFiles: // it leaves nothing behind, and may need root's files and environment
+		if flag := cmd.Flag("key"); flag != nil && flag.Value.String() == "-" { // both attempts need the key
+			key, err := cli.ReadKey("--key", "-", cmd.InOrStdin())
+			if err != nil {
+				return err
+			}
+			defer clear(key)
+			cmd.SetIn(bytes.NewReader(key))
+			stdin = bytes.NewReader(key)
+		}
 		if err := asCaller(); !errors.Is(err, durable.ErrLoose) {
 			return err
 		}
 	}
-	return service.RunAsOwner(cmd.Context(), c.DataDir, asCaller)
+	return service.RunAsOwner(cmd.Context(), c.DataDir, stdin, asCaller)
 }

@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/server/member"
 	"countersign.io/countersign/server/member/backups"
 	"countersign.io/countersign/server/member/datadir"
+	"countersign.io/countersign/server/member/firststart"
 	"countersign.io/countersign/server/member/sealkey"
 )
 
@@ -32,7 +33,7 @@ func backupRestore(a *admin) *cobra.Command {
 		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Restore the cluster from a backup, on this machine, after all its members are lost. The configured data_dir must be
 absent, empty, or hold only key files. If the backup's key was lost with the member, pass your saved copy with --key.
-The whole backup is verified before anything is written.
+The whole backup is verified before anything is written. On a machine that has no settings yet, use "init restore".
 
 DIR is a directory of backups, or their prefix in a bucket. The command chooses the backup with the newest data, which
 is not always the newest file, and says what it passed over. It refuses to choose between the backups of two clusters.
@@ -40,7 +41,7 @@ is not always the newest file, and says what it passed over. It refuses to choos
 No member of the lost cluster may be running, or start later with its old data directory. It would continue as the old
 cluster, in conflict with the restored one.`,
 		Example: `  countersign backup restore /var/lib/countersign-backup -c /etc/countersign/server.yaml
-  countersign backup restore countersign.backup -c server.yaml --key file:/media/key/kek`,
+  countersign backup restore countersign.backup -c server.yaml --key - < backup.key`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			c, err := config.LoadServer(file)
 			if errors.Is(err, os.ErrNotExist) && !cmd.Flags().Changed("config") {
@@ -53,16 +54,16 @@ cluster, in conflict with the restored one.`,
 			if err != nil {
 				return err
 			}
-			d.KeysOf = new(*c) // the restored member's own settings decide which key is in force afterwards
-			if key != "" {
-				d.KeysOf.Backup.Key = key
-			}
 			hasUnit := service.Runs(cmd.Context(), "countersign", file)
 			d.StartCommand = "countersign server run -c " + shellword.Quote(file)
 			if hasUnit {
 				d.StartCommand = "systemctl enable --now countersign"
 			}
-			if err := d.WithdrawGrant(time.Now()); err != nil {
+			if err := firststart.CancelForRestore(c.DataDir, time.Now()); err != nil {
+				return err
+			}
+			// The restored member's own settings decide which key is in force afterwards.
+			if d.KeysOf, err = withKeyFlag(cmd, c, key); err != nil {
 				return err
 			}
 			choice, err := backups.Choose(cmd.Context(), d.KeysOf, args[0])
@@ -85,7 +86,7 @@ cluster, in conflict with the restored one.`,
 			return a.out.Print(cmd.OutOrStdout(), report, func() cli.Table { return restoredTable(res, choice) })
 		},
 	}, behaviour{files: createsFiles})
-	restoreCmd.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, if this machine lacks it")
+	restoreCmd.Flags().StringVar(&key, "key", "", keyFlagHelp)
 	restoreCmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml",
 		"configuration file of the member to restore")
 	return restoreCmd
@@ -137,8 +138,8 @@ The test fails if only the member's seal key file decrypts the backup, because t
 			if err != nil {
 				return err
 			}
-			if key != "" {
-				c.Backup.Key = key
+			if c, err = withKeyFlag(cmd, c, key); err != nil {
+				return err
 			}
 			path := ""
 			if len(args) > 0 {
@@ -165,7 +166,7 @@ The test fails if only the member's seal key file decrypts the backup, because t
 			return a.out.Print(cmd.OutOrStdout(), report, func() cli.Table { return rehearsalTable(res, choice) })
 		},
 	}, behaviour{files: readsFiles})
-	cmd.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, if this machine lacks it")
+	cmd.Flags().StringVar(&key, "key", "", keyFlagHelp)
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml", "configuration file of a member")
 	return cmd
 }

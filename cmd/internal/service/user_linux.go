@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"os/user"
@@ -61,7 +62,7 @@ func as(who *syscall.Credential, f func() error) error {
 
 // RunAsOwner lets root run this command line again as the owner of dataDir, so that what it writes belongs to the
 // service. The command can still read root's files, such as a backup. If there is no such other user, it calls run.
-func RunAsOwner(ctx context.Context, dataDir string, run func() error) error {
+func RunAsOwner(ctx context.Context, dataDir string, stdin io.Reader, run func() error) error {
 	who := ownerOf(dataDir)
 	if os.Geteuid() != 0 || who == nil {
 		return run()
@@ -69,7 +70,7 @@ func RunAsOwner(ctx context.Context, dataDir string, run func() error) error {
 	again := func(env []string, capabilities ...uintptr) error {
 		cmd := exec.CommandContext(ctx, "/proc/self/exe")
 		cmd.Args, cmd.Env = os.Args, env
-		cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
+		cmd.Stdin, cmd.Stdout, cmd.Stderr = stdin, os.Stdout, os.Stderr
 		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: who, AmbientCaps: capabilities}
 		cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
 		return cmd.Run()

@@ -43,6 +43,7 @@ func ManualDuties() []Duty {
 		of("TestTwoMachines", "docs/install/two-machines.md", "", ""),
 		of("TestTwoMachines", "docs/operate/agents.md", "", "#Join an agent again"),
 		of("TestProduction", "docs/install/production.md", "", ""),
+		of("TestProduction", "docs/operate/restore.md", "", "#Restore the cluster"),
 		of("TestConvertMembers", "docs/operate/sealing.md", "", "#Convert a member"),
 		of("TestConvertMembers", "docs/operate/backup.md", "", "#On a schedule", "#Create the key",
 			"#Give the key to the cluster"),

@@ -124,7 +124,7 @@ func TestAnsibleProduction(t *testing.T) {
 	harness.Slow(t, "ansible")
 	f := newFleet(t, 5)
 	f.copyCheckout()
-	f.typeWithoutProduction("Two machines by mutual TLS")
+	f.typeWithoutBackups(twoMachinesTitle)
 	roots := f.run("ca-1", showPins)
 	f.run("admin", saveKey+"; cp -r /packages/ansible /root")
 	inPlaybook := func(script string) { f.run("admin", "cd /root/ansible; "+script) }
@@ -176,7 +176,7 @@ func TestAnsibleProduction(t *testing.T) {
 		f.build(name)
 	}
 	f.run("admin", "ssh ca-1 sudo install -Dm 644 /dev/stdin /etc/countersign/shared.yaml </root/ansible/shared.yaml")
-	restore := f.blocksOf(productionPage, "Restore after all members are lost")[0]
+	restore := f.blocksOf(restorePage, "Restore the cluster")[0]
 	f.typeBlocks(strings.Replace(restore, "--ensure", "--ensure --shared-file /etc/countersign/shared.yaml", 1))
 	f.run("ca-1", "systemctl enable --now countersign")
 	f.run("admin", playbook("old", "--limit members"))

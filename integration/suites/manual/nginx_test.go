@@ -17,7 +17,7 @@ func TestNginxOnAMachine(t *testing.T) {
 	const page = "docs/consumers/nginx.md"
 	f := newFleet(t, 6)
 	f.run("ca-1", "dpkg -i /packages/new/*.deb; "+
-		"countersign init first --trust-domain example.org --advertise ca-1 --start")
+		"countersign init first --trust-domain example.org --advertise ca-1 --no-backups --start")
 	f.run("web-1", fmt.Sprintf("dpkg -i /packages/new/*.deb; tar -cC %q . | tar -xC / --keep-directory-symlink; "+
 		"systemctl start nginx", cluster.Tool("nginxhost")))
 	f.run("ca-1", "countersign token create --agent --name web-1 --label role=web | "+

@@ -14,6 +14,9 @@ const (
 	twoMachinesPage = "docs/install/two-machines.md"
 	sealingPage     = "docs/operate/sealing.md"
 	backupPage      = "docs/operate/backup.md"
+	restorePage     = "docs/operate/restore.md"
+
+	twoMachinesTitle = "Install on two machines"
 
 	showPins = "countersign bundle show | grep -o 'sha256:[0-9a-f]*'"
 	hashKeys = "sha256sum /etc/countersign/kek; countersign backup key show"
@@ -28,13 +31,13 @@ const (
 
 var fleetMembers = []string{"ca-1", "ca-2", "ca-3"}
 
-// TestProduction types both pages from nothing to production, and then loses one member and all three.
+// TestProduction types the pages from nothing to production, and then loses one member and all three.
 func TestProduction(t *testing.T) {
 	harness.Slow(t, "rsync")
 	harness.TypesManual(t)
 	f := newFleet(t, 3, "rsync")
 	f.copyCheckout()
-	f.typeBlocks(f.blocksOf(twoMachinesPage, "Two machines by mutual TLS")...)
+	f.typeBlocks(f.blocksOf(twoMachinesPage, twoMachinesTitle)...)
 	f.run("admin", saveKey)
 	roots := f.run("ca-1", showPins)
 	for _, name := range fleetMembers {
@@ -55,7 +58,7 @@ func TestProduction(t *testing.T) {
 	t.Log("Typing the first page again, with a new key, replaces none.")
 	keys := f.run("ca-1", hashKeys)
 	f.typeBlocks(f.blocksOf(backupPage, "Create the key")...)
-	f.blockFails(f.blocksOf(twoMachinesPage, "Start the members")[0], "different backup key")
+	f.blockFails(f.blocksOf(twoMachinesPage, "Start the member")[0], "different backup key")
 	f.prints("ca-1", hashKeys, keys)
 
 	f.checkRebuilding()
@@ -128,7 +131,7 @@ func (f *fleet) checkRebuilding() {
 
 // checkRestoring loses all members, and brings them back from the copies of their backups.
 func (f *fleet) checkRestoring() {
-	restore := f.blocksOf(productionPage, "Restore after all members are lost")
+	restore := f.blocksOf(restorePage, "Restore the cluster")
 	for _, name := range fleetMembers {
 		f.build(name)
 	}
@@ -138,13 +141,10 @@ func (f *fleet) checkRestoring() {
 	f.blockFails(restore[0], "decrypt")
 	f.blockFails(restore[1], "")
 	f.run("ca-1", "test ! -e /var/lib/countersign/member.json; test ! -e /etc/countersign/backup-key.sealed")
-	f.run("ca-1", "test ! -e /run/backup.key")
 
 	f.t.Log("Nobody joins a CA that was created by mistake.")
-	f.run("ca-1", "head -c 32 /dev/zero >/run/backup.key")
-	f.run("ca-1", "countersign init first --trust-domain example.org --name ca-1 --advertise ca-1 "+
-		"--production --backup-key-file /run/backup.key --start")
-	f.blockFails(restore[1], "")
+	f.run("ca-1", "countersign init first --trust-domain example.org --name ca-1 --advertise ca-1 --no-backups --start")
+	f.blockFails(restore[1], "has created a CA of its own")
 	f.run("ca-2", "test ! -e /etc/countersign/server.token")
 	f.build("ca-1")
 
@@ -161,22 +161,23 @@ func (f *fleet) checkRestoring() {
 	if !strings.Contains(strings.ToLower(steps), "passed over") {
 		f.t.Error("want the restore to name the other members' backups, which it passed over")
 	}
-	f.typeBlocks(restore[1])
+	f.typeBlocks(restore[1], restore[0], restore[1])
 }
 
-// TestConvertMembers types the steps for members that were set up without --production.
+// TestConvertMembers types the steps for members that were set up without backups.
 func TestConvertMembers(t *testing.T) {
 	harness.Slow(t)
 	harness.TypesManual(t)
 	const server = "/etc/countersign/server.yaml"
 	f := newFleet(t, 7)
 	f.copyCheckout()
-	f.typeWithoutProduction("Install the package", "Start the members")
+	f.typeWithoutBackups("Install the package", "Start the member", "Grow to three members")
 	roots := f.run("ca-1", showPins)
-	start := f.blocksOf(twoMachinesPage, "Start the members")[0]
+	start := f.blocksOf(twoMachinesPage, "Start the member")[0]
 	seal, backups := f.blocksOf(sealingPage, "Convert a member"), f.blocksOf(backupPage, "On a schedule")
 
-	f.blockFails(start, "sealing.md#convert-a-member and docs/operate/backup.md#on-a-schedule")
+	f.blockFails(start, "no backup key in this member's cluster")
+	f.blockFails(start+" --production", "sealing.md#convert-a-member and docs/operate/backup.md#on-a-schedule")
 	f.run("ca-1", "test ! -e /etc/countersign/kek; test ! -e /etc/countersign/backup-key.sealed")
 	f.fails("ca-1", "countersign backup save lost.backup", "no backup key")
 
@@ -215,7 +216,7 @@ func TestConvertMembers(t *testing.T) {
 	}
 }
 
-// checkProduction checks from the outside that a member has everything that --production promises.
+// checkProduction checks from the outside that a member has everything that init promises.
 func (f *fleet) checkProduction(name, roots string) {
 	f.t.Helper()
 	f.prints(name, showPins, roots)
@@ -243,11 +244,11 @@ func (f *fleet) checkOnFailure(name string) {
 	f.run(name, "chmod 644 /etc/countersign/server.yaml")
 }
 
-// typeWithoutProduction types sections of the first page without that flag, as release 0.9.0 had them.
-func (f *fleet) typeWithoutProduction(headings ...string) {
+// typeWithoutBackups types sections of the first page without a backup key, as release 0.9.0 had them.
+func (f *fleet) typeWithoutBackups(headings ...string) {
 	f.t.Helper()
 	for _, block := range f.blocksOf(twoMachinesPage, headings...) {
-		f.typeBlocks(strings.NewReplacer("--production", "", keyFlag, "").Replace(block))
+		f.typeBlocks(strings.Replace(block, "--backup-key-file -", "--no-backups", 1))
 	}
 	// Up to release 0.10.0, such members have their seal key in the data directory.
 	for _, name := range fleetMembers {

@@ -21,7 +21,7 @@ func TestTwoMachines(t *testing.T) {
 
 	f := newFleet(t, 1)
 	f.copyCheckout()
-	install := f.blocksOf(twoMachinesPage, "Two machines by mutual TLS")
+	install := f.blocksOf(twoMachinesPage, twoMachinesTitle)
 	relabel := f.linesOf("docs/operate/agents.md", "Join an agent again")
 	typePage := func() string {
 		f.typeBlocks(install...)
@@ -44,10 +44,10 @@ func TestTwoMachines(t *testing.T) {
 	f.run("web-1", `grep -qzxF "$(cat /etc/countersign/proxy-www-data.env)" `+
 		"/proc/$(systemctl show --value -p MainPID "+proxyUnit+")/environ")
 
-	f.checkPruning(f.blocksOf(twoMachinesPage, "Say who may call whom")[0])
+	f.checkPruning(f.blocksOf(twoMachinesPage, "Give a program its identity")[0])
 	f.checkUserUnits()
 	f.checkRelabelling(relabel[0], relabel[1])
-	f.checkBan(f.blocksOf(twoMachinesPage, "Join the machines")[0], relabel[0])
+	f.checkBan(f.blocksOf(twoMachinesPage, "Join the machine")[0], relabel[0])
 	f.checkStartingOver()
 
 	f.run("web-1", "dpkg -r countersign; test -z \"$(find /etc/systemd/system -name 'countersign*')\"")
@@ -56,7 +56,7 @@ func TestTwoMachines(t *testing.T) {
 	// The same steps on a rebuilt first member create no CA, and leave no service that could do so later.
 	f.build("ca-1")
 	f.run("ca-1", "dpkg -i /packages/old/*.deb")
-	start := strings.Replace(f.blocksOf(twoMachinesPage, "Start the members")[0], "--start", "--start --wait 2s", 1)
+	start := strings.Replace(f.blocksOf(twoMachinesPage, "Start the member")[0], "--start", "--start --wait 2s", 1)
 	f.await("admin", "("+asTyped(start)+"\ntrue) 2>&1 | grep 'is already running at'")
 	f.blockFails(start, "stopped and disabled")
 	f.fails("ca-1", "systemctl is-enabled countersign", "disabled")
@@ -66,12 +66,13 @@ func TestTwoMachines(t *testing.T) {
 	f.fails("ca-2", "countersign cluster status --wait 1s", "Stopped waiting")
 }
 
-// checkTimers checks what --production --start does about the timers of a running member.
+// checkTimers checks what --start does about the timers of a running member.
 func (f *fleet) checkTimers(name string) {
 	const again = "countersign init first --production --ensure --start -o json"
 	f.prints(name, again, `"changed": false`)
 	f.fails(name, "systemctl -q disable --now countersign-check.timer; systemctl -q mask countersign-check.timer; "+
 		again, "missing or masked")
+	f.prints(name, strings.Replace(again, "--production", "", 1), `"changed": false`)
 	f.prints(name, "systemctl -q unmask countersign-check.timer; "+again, `"changed": true`)
 	f.run(name, "for job in countersign-{check,rehearse}.timer; do systemctl is-enabled $job; "+
 		"systemctl is-active $job; done")

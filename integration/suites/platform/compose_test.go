@@ -68,12 +68,11 @@ func TestComposeInstallation(t *testing.T) {
 	const (
 		admin = "docker compose exec member /countersign "
 		up    = "docker compose up --detach"
-		setUp = "docker compose run --rm init"
+		setUp = "docker compose run --rm -T init < backup.key"
 	)
 
 	m.OK("(umask 077; touch backup.key && chmod 600 backup.key && " +
 		"{ test -s backup.key || head -c 32 /dev/urandom | base64 > backup.key; })")
-	m.OK("chown 1000 backup.key") // people who run Compose are seldom root
 	m.OK(setUp)
 	m.OK(up)
 	m.awaitCalls("example.org")
@@ -120,14 +119,16 @@ func TestComposeInstallation(t *testing.T) {
 	restore := func() {
 		t.Helper()
 		m.OK("docker compose stop member")
-		m.OK("docker compose run --rm member backup restore /backups/member -c /etc/countersign/server.yaml")
+		m.OK("cp /root/saved.key backup.key")
+		m.OK("docker compose run --rm -T restore < backup.key")
+		m.OK("rm backup.key")
 		m.OK("docker compose run --rm join init agent --replace-token --token-file /token/token")
 		m.OK(up)
 		nothingIsLost("a restore")
 	}
 
 	// The backups are moved away, so that nothing but the missing grant keeps the member from creating a CA.
-	t.Log("The data volume is lost. The volume of the settings still has the backup key.")
+	t.Log("The data volume is lost.")
 	m.OK("docker compose down --timeout 5 && docker volume rm countersign_data && mv backups /root/backups")
 	m.OK("docker compose up --detach member")
 	m.soon("docker compose logs member | grep 'does not create a new CA'")
@@ -139,8 +140,6 @@ func TestComposeInstallation(t *testing.T) {
 	m.OK("docker compose up --detach member")
 	m.soon("docker compose logs member | grep server.yaml")
 	m.OK("docker compose down --timeout 5")
-	m.OK(setUp)
-	m.OK("rm backup.key")
 	restore()
 }
 

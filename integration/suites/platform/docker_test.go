@@ -30,7 +30,7 @@ func TestContainersOnDocker(t *testing.T) {
 	copyInto(t, files, cluster.Tool("registry/usr/bin/docker-registry"))
 	m := boot(t, vm.Config{Files: files, Docker: true})
 	harness.TypesManual(t)
-	m.installMember("")
+	m.installMember("--no-backups")
 	m.write("/etc/systemd/system/countersign-agent.service.d/docker.conf", "[Service]\nSupplementaryGroups=docker")
 	m.OK("systemctl daemon-reload")
 	m.joinAgent("workload: {docker: {socket: /run/docker.sock, labels: [app]}}")

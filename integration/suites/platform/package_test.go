@@ -24,7 +24,7 @@ profile workload flags=(attach_disconnected) {
 func TestPackageOnDebian(t *testing.T) {
 	harness.Slow(t, "vm")
 	m := boot(t, vm.Config{Files: newFiles(t)})
-	m.installMember("")
+	m.installMember("--no-backups")
 	m.joinAgent("workload: {sha256: true, systemd: true, supplementary_groups: true}")
 
 	hash := strings.Fields(m.OK("sha256sum /usr/bin/countersign-agent"))[0]

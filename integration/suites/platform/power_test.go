@@ -17,7 +17,7 @@ func TestPowerCuts(t *testing.T) {
 	harness.Slow(t, "vm")
 	m := boot(t, vm.Config{Files: newFiles(t)})
 	m.OK("(umask 077; head -c 32 /dev/urandom | base64 >backup.key)")
-	m.installMember("--production --backup-key-file backup.key")
+	m.installMember("--backup-key-file backup.key")
 	m.joinAgent("")
 	m.OK("countersign entry create -s agent:label:role:web -s unix:user:www-data --id spiffe://example.org/user")
 	m.OK("sync backup.key /etc/countersign/agent.yaml /var/lib/dpkg/status /etc/systemd/system") // the test's own edits

@@ -11,6 +11,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
@@ -131,6 +133,29 @@ func Choose(ctx context.Context, c *config.Server, path string) (Choice, error) 
 	}
 	choice.PassedOver = append(choice.PassedOver, unfit...)
 	return choice, nil
+}
+
+// CheckOpens fails unless the backup that path stands for is of c's trust domain, and c's keys open it. It does not
+// read the backup to its end.
+func CheckOpens(ctx context.Context, c *config.Server, path string) error {
+	td, err := spiffeid.TrustDomainFromString(c.TrustDomain)
+	if err != nil {
+		return err
+	}
+	choice, err := Choose(ctx, c, path)
+	if err != nil {
+		return err
+	}
+	f, err := Open(ctx, c.Backup, choice.Path)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+
+	if err := Read(ctx, c, f, td, nil, "", func(*backup.Backup) error { return nil }); err != nil {
+		return fmt.Errorf("%s: %w", choice.Path, err)
+	}
+	return nil
 }
 
 // isDirectory reports whether path is a directory, or a prefix in a bucket. Whoever opens the path reports any error.

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/server/member/backups"
@@ -305,6 +306,19 @@ func (d *Dir) saveMember(f memberFile) error {
 
 // Bootstrapped reports whether this member started the cluster.
 func (d *Dir) Bootstrapped() bool { return d.member.Bootstrap }
+
+// CreatedCA is Bootstrapped for a data directory that a member may be using.
+func CreatedCA(c *config.Server) (bool, error) {
+	d, err := At(c)
+	if err != nil {
+		return false, err
+	}
+	raw, err := input.ReadFile(d.File("member.json"), 1<<20)
+	if err == nil {
+		err = d.loadMember(raw, c)
+	}
+	return d.Bootstrapped(), err
+}
 
 // Unclaimed reports whether this member started a cluster as a pod of a StatefulSet and does not know yet that no
 // other cluster was started in its place. Such a member serves nobody.

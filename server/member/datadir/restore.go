@@ -205,12 +205,6 @@ func (d *Dir) writeRestored(
 	return out, errors.Join(os.Remove(d.File(restoringFile)), firststart.Spend(d.path))
 }
 
-// WithdrawGrant keeps a start from creating a CA if a restore fails. Whoever tries a restore has had a CA, so this
-// comes before the search for the backup.
-func (d *Dir) WithdrawGrant(now time.Time) error {
-	return firststart.Cancel(d.path, "somebody has tried to restore a backup of an earlier one here", now)
-}
-
 // DiscardRestore removes the remains of this member's own interrupted restore.
 func (d *Dir) DiscardRestore() error {
 	if !exists(d.File(restoringFile)) {

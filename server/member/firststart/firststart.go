@@ -110,6 +110,12 @@ func Cancel(dataDir, sign string, now time.Time) error {
 	return Write(dataDir, Note{State: Refused, At: now, Sign: sign})
 }
 
+// CancelForRestore keeps a start from creating a CA if a restore fails. Whoever tries a restore has had a CA, so this
+// comes before the search for the backup.
+func CancelForRestore(dataDir string, now time.Time) error {
+	return Cancel(dataDir, "somebody has tried to restore a backup of an earlier one here", now)
+}
+
 // Spend removes the note from a data directory, if there is one.
 func Spend(dataDir string) error {
 	err := os.Remove(filepath.Join(dataDir, FileName))

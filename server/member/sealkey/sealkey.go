@@ -36,6 +36,11 @@ func Open(ctx context.Context, c *config.Server) (_ seal.KEK, closeKEK func(), e
 // OpenBackup opens the key that decrypts backups, and needs no running member. That is backup.key if it is set.
 // Otherwise the result tries this machine's copies of the cluster's backup key, and then the seal key itself.
 func OpenBackup(ctx context.Context, c *config.Server) (_ seal.KEK, closeKEK func(), err error) {
+	if key := c.GivenBackupKey(); key != nil {
+		kek, err := BackupKEK(key)
+		return kek, func() {}, err
+	}
+
 	kek, closeKEK, err := OpenForBackups(ctx, c, cmp.Or(c.Backup.Key, c.Seal.Key))
 	if err == nil && c.Backup.Key == "" {
 		kek = withCopies(kek, c)

@@ -5,12 +5,13 @@ import (
 	"crypto/subtle"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
 
-	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/cmd/internal/cli"
 	systemd "countersign.io/countersign/cmd/internal/service"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
@@ -28,13 +29,13 @@ const backupKeyPage = "docs/operate/backup.md#the-backup-key"
 
 // planBackupKey makes all checks, so that a failure changes nothing. It never generates a key, because nobody would
 // have a copy of it after the loss of all members. For a member that joins, it needs the token.
-func (a *Answers) planBackupKey() (err error) {
+func (a *Answers) planBackupKey(stdin io.Reader) (err error) {
 	p := &a.production
-	if !a.Production && a.BackupKeyFile == "" && (a.Role != RoleFirst || a.found.configured) {
+	if !a.Production && a.BackupKeyFile == "" && (!a.isFirst() || a.found.configured) {
 		return nil
 	}
 	if a.BackupKeyFile != "" && !a.givenKeyIsDeleted() {
-		if p.given, err = a.readGivenKey(); err != nil {
+		if p.given, err = a.readGivenKey(stdin); err != nil {
 			return err
 		}
 	}
@@ -44,10 +45,10 @@ func (a *Answers) planBackupKey() (err error) {
 		return err
 	}
 	if p.given != nil && inCluster != "" && keyfile.Fingerprint(p.given) != inCluster {
-		return fmt.Errorf("%w: %s holds a different backup key than the cluster has (its fingerprint is %s, not %s). "+
-			"Nothing was changed. Members get the key from the cluster, so you can omit --backup-key-file. But find "+
-			"the right key, because you cannot restore without it (%s)",
-			identity.ErrPrecondition, a.BackupKeyFile, keyfile.Fingerprint(p.given), inCluster, backupKeyPage)
+		return fmt.Errorf("%w: --backup-key-file has a different backup key than the cluster has (its fingerprint is "+
+			"%s, not %s). Nothing was changed. Members get the key from the cluster, so you can omit that flag. But "+
+			"find the right key, because you cannot restore without it (%s)",
+			identity.ErrPrecondition, keyfile.Fingerprint(p.given), inCluster, backupKeyPage)
 	}
 
 	joinsWithoutKey := a.Role == RoleJoin && inCluster == ""
@@ -62,7 +63,7 @@ func (a *Answers) planBackupKey() (err error) {
 	switch {
 	case p.settings.backupKey != "":
 		return a.planKeyFile()
-	case a.Role == RoleFirst && !a.found.joined:
+	case a.isFirst() && !a.found.joined:
 		return a.planInitCopy()
 	case inCluster == "":
 		return fmt.Errorf("%w: init knows of no backup key in this member's cluster, and gives one only to a new "+
@@ -79,12 +80,7 @@ func (a *Answers) givenKeyIsDeleted() bool {
 	return a.found.joined && !has && err == nil && !durable.IsStdin(a.BackupKeyFile)
 }
 
-func (a *Answers) readGivenKey() ([]byte, error) {
-	if durable.IsStdin(a.BackupKeyFile) {
-		return nil, fmt.Errorf("%w: --backup-key-file takes a regular file, and not standard input",
-			identity.ErrInvalid)
-	}
-
+func (a *Answers) readGivenKey(stdin io.Reader) ([]byte, error) {
 	// The seal key is the other key that is near at hand. The other members do not have it, and init's advice to delete
 	// the given file would leave this member unable to open its keyring.
 	s := a.production.settings
@@ -95,7 +91,7 @@ func (a *Answers) readGivenKey() ([]byte, error) {
 				identity.ErrInvalid, a.BackupKeyFile)
 		}
 	}
-	return keyfile.Read("--backup-key-file", a.BackupKeyFile)
+	return cli.ReadKey("--backup-key-file", a.BackupKeyFile, stdin)
 }
 
 func (a *Answers) initCopy() string { return filepath.Join(a.Dir, sealkey.BackupKeyFile) }
@@ -105,27 +101,15 @@ func (a *Answers) initCopy() string { return filepath.Join(a.Dir, sealkey.Backup
 func (a *Answers) clustersKey() (string, error) {
 	if a.found.joined {
 		fingerprint, err := sealkey.BackupKeyFingerprint(filepath.Join(a.found.dataDir, sealkey.BackupKeyFile))
-		if errors.Is(err, fs.ErrNotExist) && a.Role == RoleFirst { // the member has yet to write its own copy
+		if errors.Is(err, fs.ErrNotExist) && a.isFirst() { // the member has yet to write its own copy
 			fingerprint, err = sealkey.BackupKeyFingerprint(a.initCopy())
 		}
 		if !errors.Is(err, fs.ErrNotExist) {
 			return fingerprint, err
 		}
 	}
-	if a.Role != RoleJoin {
-		return "", nil
-	}
-
-	raw := a.token
-	if !a.hasToken {
-		raw, _ = readToken(a.found.tokenFile, nil) // a member that has joined may have none
-	}
-	text, err := a.checkedToken(raw)
-	if err != nil && a.hasToken {
-		return "", err
-	}
-	t, _ := node.ParseToken(string(text))
-	return t.BackupKey, nil
+	t, err := a.memberToken()
+	return t.BackupKey, err
 }
 
 // planInitCopy is for a first member without data. wrapBackupKey completes the plan.
@@ -133,10 +117,13 @@ func (a *Answers) planInitCopy() error {
 	given := a.production.given
 	stored, err := sealkey.BackupKeyFingerprint(a.initCopy())
 	switch {
+	case errors.Is(err, fs.ErrNotExist) && given == nil && a.Production && a.Role == RoleRestore:
+		return fmt.Errorf("%w: a restore requires --backup-key-file, with your copy of the key that encrypted the "+
+			"backups", identity.ErrInvalid)
 	case errors.Is(err, fs.ErrNotExist) && given == nil && a.Production:
-		return fmt.Errorf("%w: --production requires --backup-key-file for the first member. To restore a backup, "+
-			"give your copy of its key. For a new cluster, create a key as %s shows",
-			identity.ErrInvalid, backupKeyPage)
+		return fmt.Errorf("%w: a new cluster requires --backup-key-file, with the key that will encrypt its backups. "+
+			"Create a key as docs/operate/backup.md#create-the-key shows. For a CA that you can afford to lose, use "+
+			"--no-backups instead", identity.ErrInvalid)
 	case errors.Is(err, fs.ErrNotExist):
 	case err != nil:
 		return fmt.Errorf("%w: %w. Move that file away, and repeat the command", identity.ErrPrecondition, err)
@@ -151,24 +138,16 @@ func (a *Answers) planInitCopy() error {
 }
 
 func (a *Answers) refuseOtherKey(path string) error {
-	return fmt.Errorf("%w: %s already holds a different backup key than %s. Nothing was changed. Give your copy "+
-		"of the installed key. Only if that key is the wrong one, move it to a safe place, because backups may "+
-		"need it, and repeat the command", identity.ErrPrecondition, path, a.BackupKeyFile)
+	return fmt.Errorf("%w: %s already holds a different backup key than --backup-key-file. Nothing was changed. "+
+		"Give your copy of the installed key. Only if that key is the wrong one, move it to a safe place, because "+
+		"backups may need it, and repeat the command", identity.ErrPrecondition, path)
 }
 
-// wrapBackupKey adds the wrapped key to the files that init writes, unless it is there. text is the new configuration,
-// and is empty if the existing one stays.
-func (a *Answers) wrapBackupKey(ctx context.Context, text string) error {
+// wrapBackupKey adds the wrapped key to the files that init writes, unless it is there.
+func (a *Answers) wrapBackupKey(ctx context.Context, c *config.Server) (err error) {
 	p, s := &a.production, a.service()
 	if !p.wrapsGiven {
 		return nil
-	}
-	c, err := config.ParseServer(s.file, []byte(text))
-	if a.found.configured {
-		c, err = config.LoadServer(s.file)
-	}
-	if err != nil {
-		return err
 	}
 
 	var fileKey, wrapped []byte
@@ -217,8 +196,8 @@ func (a *Answers) planKeyFile() error {
 		return err
 	case p.given == nil && installed.found != nil && a.found.configured:
 		return nil
-	case p.given == nil && (a.found.configured || a.Role == RoleFirst || slices.Contains(a.sharedKeys, "backup.key")):
-		return fmt.Errorf("%w: --production requires --backup-key-file, because the setting backup.key names the "+
+	case p.given == nil && (a.found.configured || a.isFirst() || slices.Contains(a.sharedKeys, "backup.key")):
+		return fmt.Errorf("%w: this member requires --backup-key-file, because the setting backup.key names the "+
 			"file %s. Give your copy of that key, or remove the setting (%s)", identity.ErrInvalid, path, backupKeyPage)
 	case p.given == nil:
 		return fmt.Errorf("%w: --production requires --backup-key-file, because the cluster had no backup key when "+
@@ -239,7 +218,7 @@ func (a *Answers) adviseOfBackupKey() {
 	}
 	a.result.Next = append(a.result.Next, "Keep the backup key (fingerprint "+keyfile.Fingerprint(p.given)+") in a "+
 		"password manager, and test that copy against a backup. You cannot restore without it")
-	if !keyIsAt(a.BackupKeyFile, p.settings.backupKey) {
+	if !keyIsAt(a.BackupKeyFile, p.settings.backupKey) && !durable.IsStdin(a.BackupKeyFile) {
 		a.result.Next = append(a.result.Next, "Then delete "+shellword.Quote(a.BackupKeyFile)+
 			" from this machine. The member has its own copy")
 	}

@@ -1,6 +1,8 @@
 package setup
 
 import (
+	"fmt"
+	"io"
 	"strings"
 	"testing"
 
@@ -82,11 +84,74 @@ func TestFirstMemberStoresTheKeyWrapped(t *testing.T) {
 	}
 }
 
+func TestFirstMemberTakesTheKeyFromStandardInput(t *testing.T) {
+	s := newSite(t)
+	s.Production, s.BackupKeyFile = false, "-"
+	run := func(key string) (*Result, error) {
+		a := s.Answers
+		return a.Run(t.Context(), strings.NewReader(asBase64(key)), io.Discard, io.Discard)
+	}
+
+	result, err := run(someKey)
+	if err != nil {
+		t.Fatal(err)
+	}
+	s.opensBackupsOf(someKey)
+	if next := fmt.Sprint(result.Next); s.config().Backup.Dir != packageBackupDir || strings.Contains(next, "delete") {
+		t.Errorf("backup = %+v and next = %s, want a schedule, and no file to delete", s.config().Backup, next)
+	}
+
+	if result, err := run(someKey); err != nil || result.Changed {
+		t.Errorf("the second run returned %+v and %v, want no change", result, err)
+	}
+	if _, err := run(otherKey); err == nil || !strings.Contains(err.Error(), "different backup key") {
+		t.Errorf("another key: got the error %v, want a refusal", err)
+	}
+}
+
+func TestJoinNeedsOnlyItsTokenAndAddress(t *testing.T) {
+	for name, c := range map[string]struct {
+		clusterKey string
+		noBackups  bool
+		wantDir    string
+	}{
+		"a cluster with a key":    {clusterKey: someKey, wantDir: packageBackupDir},
+		"a cluster without a key": {},
+		"--no-backups":            {clusterKey: someKey, noBackups: true},
+	} {
+		content, err := node.ParseToken(tokenOfClusterWith(t, c.clusterKey))
+		if err != nil {
+			t.Fatal(err)
+		}
+		content.TrustDomain = "token.example"
+		text, err := node.FormatToken(content)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		s := newSite(t)
+		s.Role, s.Production, s.BackupKeyFile, s.NoBackups = RoleJoin, false, "", c.noBackups
+		if _, err := piping(t, s.Answers, text); err == nil || !strings.Contains(err.Error(), "token.example, not") {
+			t.Errorf("%s: another trust domain: got the error %v, want one that names both", name, err)
+		}
+
+		s.TrustDomain = ""
+		s.fails("--trust-domain is required") // the token of a cluster below feature level 11
+		if _, err := piping(t, s.Answers, text); err != nil {
+			t.Fatalf("%s: %v", name, err)
+		}
+		if got := s.config(); got.TrustDomain != "token.example" || got.Backup.Dir != c.wantDir {
+			t.Errorf("%s: got %s with backups in %q, want token.example and %q",
+				name, got.TrustDomain, got.Backup.Dir, c.wantDir)
+		}
+	}
+}
+
 func TestNewClusterDoesNotTakeALeftoverKey(t *testing.T) {
 	s := newSite(t)
 	s.succeeds()
 	s.remove("etc/server.yaml")
-	s.Production, s.BackupKeyFile = false, ""
+	s.Production, s.BackupKeyFile, s.NoBackups = false, "", true
 	s.fails("the backup key of an earlier setup")
 
 	s.put(initCopy, "{")

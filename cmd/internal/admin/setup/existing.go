@@ -39,7 +39,7 @@ type machine struct {
 // inspect fills a.found. It fails if the flags do not fit the machine.
 func (a *Answers) inspect(ctx context.Context) error {
 	a.found = machine{dataDir: a.dataDir()}
-	if a.Role != RoleFirst {
+	if !a.isFirst() {
 		a.found.tokenFile = a.service().tokenFile
 	}
 
@@ -155,8 +155,8 @@ func (a *Answers) conflictsWith(c *config.Server) string {
 	compare("--data-dir", a.DataDir, "data_dir", filepath.Clean(c.DataDir))
 	compare("--shared-file", a.SharedFile, "shared_file", c.SharedFile)
 	compare("--peers", asSet(a.Peers), "cluster.peers", asSet(c.Cluster.Peers))
-	if a.Role == RoleFirst && c.JoinTokenFile != "" {
-		conflicts = append(conflicts, "the role is first, but join_token_file makes this member join a cluster")
+	if a.isFirst() && c.JoinTokenFile != "" {
+		conflicts = append(conflicts, "the role is "+a.Role+", but join_token_file makes this member join a cluster")
 	}
 	if a.Role == RoleJoin && c.JoinTokenFile == "" {
 		conflicts = append(conflicts, "the role is join, but without join_token_file this is a first member")

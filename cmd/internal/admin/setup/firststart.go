@@ -7,12 +7,10 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"time"
 
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/member/firststart"
 )
 
@@ -22,10 +20,6 @@ func (a *Answers) grantFirstStart() error {
 	if a.Role != RoleFirst {
 		return nil
 	}
-	if err := a.makeDataDir(); err != nil {
-		return fmt.Errorf("creating the data directory (--data-dir): %w", err)
-	}
-
 	if note, _ := firststart.Read(a.dataDir()); note.ShowsEarlierCA() {
 		return nil
 	}
@@ -49,12 +43,8 @@ func (a *Answers) adviseFirstStart(out io.Writer) {
 		return
 	}
 
-	if a.Production {
-		fmt.Fprintln(out, "\nThe first start creates a new CA. If you are restoring a backup, first run:"+
-			"\n\n  countersign backup restore DIR -c", shellword.Quote(a.service().file))
-	}
-	fmt.Fprintln(out, "\nStart the member within an hour. After that, it waits for \"countersign server "+
-		"allow-new-ca\".")
+	fmt.Fprintln(out, "\nThe first start creates a new CA. Start the member within an hour. After that, it waits "+
+		"for \"countersign server allow-new-ca\".")
 }
 
 // makeDataDir creates a missing data directory for the member's user. It leaves an existing one as it is.
@@ -80,25 +70,4 @@ func (a *Answers) makeDataDir() error {
 		return err
 	}
 	return os.Lchown(dir, uid, gid)
-}
-
-// ownSealKey is the seal key that init gives a member, unless the shared file names one.
-func (a *Answers) ownSealKey() string { return keyURI(filepath.Join(a.Dir, "kek")) }
-
-// planPlainSealKey is planKeys for a member without --production. It looks only after the key that init itself chooses.
-func (a *Answers) planPlainSealKey() error {
-	s := &a.production.settings
-	if !a.found.configured {
-		s.sealKey = a.ownSealKey()
-	}
-	if s.sealKey != a.ownSealKey() || slices.Contains(a.sharedKeys, "seal.key") {
-		return nil
-	}
-	return a.planSealKey()
-}
-
-// renderPlainSeal returns the setting of a member without --production.
-func (a *Answers) renderPlainSeal() string {
-	return a.unlessShared("seal.key", "\n# The member cannot decrypt its data without this key "+
-		"(docs/operate/sealing.md).\nseal:\n  "+setting("key", a.ownSealKey()))
 }

@@ -1,6 +1,7 @@
 package setup
 
 import (
+	"errors"
 	"reflect"
 	"regexp"
 	"strings"
@@ -17,7 +18,7 @@ const grantFile = "data/" + firststart.FileName
 
 func newPlainSite(t *testing.T) *site {
 	s := newSite(t)
-	s.Production, s.BackupKeyFile = false, ""
+	s.Production, s.BackupKeyFile, s.NoBackups = false, "", true
 	return s
 }
 
@@ -81,7 +82,7 @@ func TestNewSettingsReplaceOnlyAnExpiredGrant(t *testing.T) {
 func TestGrantNeverMeetsThePackagedSettings(t *testing.T) {
 	s := newPlainSite(t)
 	s.put("etc/server.yaml", defaultServer)
-	if err := s.grantFirstStart(); err != nil {
+	if err := errors.Join(s.makeDataDir(), s.grantFirstStart()); err != nil {
 		t.Fatal(err)
 	}
 	if files := s.files(); files[grantFile] == "" || files["etc/server.yaml"] != "" {

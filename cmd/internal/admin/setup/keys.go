@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 
 	"countersign.io/countersign/identity"
@@ -30,15 +31,34 @@ func (p *production) clearKeys() {
 	}
 }
 
-// planKeys decides on the settings and the seal key. It makes all checks, so that a failure changes nothing.
-func (a *Answers) planKeys() error {
-	if !a.found.configured {
-		if err := a.chooseSettings(); err != nil {
+// planKeys decides on a member's keys, and on the settings that name them. It makes all checks, so that a failure
+// changes nothing.
+func (a *Answers) planKeys(stdin io.Reader) error {
+	s := &a.production.settings
+	sealKeyIsShared := slices.Contains(a.sharedKeys, "seal.key")
+	if !a.found.configured && !sealKeyIsShared {
+		s.sealKey = a.ownSealKey()
+	}
+	if !a.found.configured && a.Production {
+		if !slices.Contains(a.sharedKeys, "backup.dir") {
+			s.backupDir = packageBackupDir
+		}
+		if err := a.checkNewSettings(); err != nil {
 			return err
 		}
 	}
-	return a.planSealKey()
+
+	// Without backups, init looks only after the seal key that it has chosen itself.
+	if a.Production || (s.sealKey == a.ownSealKey() && !sealKeyIsShared) {
+		if err := a.planSealKey(); err != nil {
+			return err
+		}
+	}
+	return a.planBackupKey(stdin)
 }
+
+// ownSealKey is the seal key that init gives a member, unless the shared file names one.
+func (a *Answers) ownSealKey() string { return keyURI(filepath.Join(a.Dir, "kek")) }
 
 // planSealKey keeps an existing key. It makes none beside a keyring, which a new key could never open. The new file
 // would also hide that the right one is missing, as when its volume is not mounted.

@@ -21,8 +21,8 @@ func TestAuditGuideFitsTheFileOfInit(t *testing.T) {
 	}
 	settings := "\naudit:\n" + string(block[1])
 
-	a := Answers{Dir: t.TempDir()}
-	if out, err := typing(t.Context(), a, "first", "example.org", "ca-1.example.org"); err != nil {
+	a := Answers{Dir: t.TempDir(), DataDir: t.TempDir()}
+	if out, err := typing(t.Context(), a, "first", "example.org", "ca-1.example.org", "none"); err != nil {
 		t.Fatalf("init failed: %v: %s", err, out)
 	}
 	written, err := os.ReadFile(a.service().file)

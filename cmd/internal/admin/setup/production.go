@@ -1,19 +1,19 @@
 package setup
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"net/url"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 )
 
-// This file has the settings and the advice of --production. keys.go has its key files.
+// This file has the settings and the advice of a member with backups. keys.go has its key files.
 
 const (
 	packageBackupDir = "/var/lib/countersign-backup"
@@ -22,7 +22,7 @@ const (
 	convertSteps     = convertSealPage + " and docs/operate/backup.md#on-a-schedule"
 )
 
-// production is what --production has decided, before anything is written.
+// production is what init has decided about keys and backups, before anything is written.
 type production struct {
 	settings productionSettings // from the existing configuration, or else from the shared file and init's defaults
 	keys     []keyFile
@@ -131,29 +131,40 @@ func (a *Answers) checkConverted(c *config.Server) error {
 		"changed. %s", identity.ErrPrecondition, a.service().file, gaps, cure)
 }
 
-// chooseSettings gives a new member the default of each setting that the shared file lacks.
-func (a *Answers) chooseSettings() error {
-	s := &a.production.settings
-	fill := func(name string, value *string, usual string) {
-		if !slices.Contains(a.sharedKeys, name) {
-			*value = usual
+// chooseBackups decides whether a new member gets a schedule. A first member does, unless the user declines. One that
+// joins does if it will get the key from the cluster.
+func (a *Answers) chooseBackups(ctx context.Context, q *questions, clusterHasKey bool) error {
+	hasOwnKey := a.production.settings.backupKey != ""
+	if q != nil && a.Role == RoleFirst && a.BackupKeyFile == "" && !a.NoBackups && !a.Production && !hasOwnKey {
+		err := q.ask(ctx, &a.BackupKeyFile, "File with the backup key (docs/operate/backup.md#create-the-key), or "+
+			"\"none\" for a CA without backups", "", "the backup key's file is required. Give its name, or \"none\"")
+		if err != nil {
+			return err
+		}
+		if a.BackupKeyFile == "none" {
+			a.BackupKeyFile, a.NoBackups = "", true
 		}
 	}
-	fill("seal.key", &s.sealKey, a.ownSealKey())
-	fill("backup.dir", &s.backupDir, packageBackupDir)
-	return a.checkNewSettings()
-}
 
-func (a *Answers) checkNewSettings() error {
-	if gaps := a.production.settings.gaps(a.dataDir()); gaps != "" {
-		return fmt.Errorf("%w: --production cannot use these settings (%s). Nothing was changed. Correct the shared "+
-			"file, or choose a --dir outside the data directory", identity.ErrInvalid, gaps)
+	if a.isFirst() || (clusterHasKey && !hasOwnKey) {
+		a.Production = !a.NoBackups
 	}
 	return nil
 }
 
-// renderProduction returns the settings of --production that the shared file lacks.
-func (a *Answers) renderProduction() string {
+// hasSchedule reports whether init looks after the timers and the advice of a member with scheduled backups.
+func (a *Answers) hasSchedule() bool { return a.production.settings.backupDir != "" && !a.NoBackups }
+
+func (a *Answers) checkNewSettings() error {
+	if gaps := a.production.settings.gaps(a.dataDir()); gaps != "" {
+		return fmt.Errorf("%w: a member with backups cannot use these settings (%s). Nothing was changed. Correct the "+
+			"shared file, or choose a --dir outside the data directory", identity.ErrInvalid, gaps)
+	}
+	return nil
+}
+
+// renderKeys returns the settings of the seal key and the backups that the shared file lacks.
+func (a *Answers) renderKeys() string {
 	s := a.production.settings
 	section := func(name string, settings ...string) (text string) {
 		for _, line := range settings {
@@ -166,7 +177,10 @@ func (a *Answers) renderProduction() string {
 		return name + ":\n" + text
 	}
 
-	backup := []string{setting("dir", s.backupDir), "every: 6h\n", "keep: 28\n"}
+	var backup []string
+	if a.Production {
+		backup = []string{setting("dir", s.backupDir), "every: 6h\n", "keep: 28\n"}
+	}
 	if s.backupKey != "" {
 		backup = append(backup, setting("key", s.backupKey))
 	}
@@ -174,13 +188,13 @@ func (a *Answers) renderProduction() string {
 	if text == "" {
 		return ""
 	}
-	return "\n# From --production. Before you put one of these settings into a shared file, remove its line here.\n" +
-		text
+	return "\n# The member cannot decrypt its data without its seal key (docs/operate/sealing.md).\n" +
+		"# Before you put one of these settings into a shared file, remove its line here.\n" + text
 }
 
 // adviseNext says what is left for a person to do.
 func (a *Answers) adviseNext(out io.Writer) {
-	if a.Production {
+	if a.hasSchedule() {
 		a.adviseProduction()
 	} else {
 		a.adviseOfBackupKey()

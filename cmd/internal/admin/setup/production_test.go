@@ -186,7 +186,7 @@ func TestProductionSetsUpANewMember(t *testing.T) {
 
 func TestWithoutProductionSharedKeysAreNotCreated(t *testing.T) {
 	s := newSite(t)
-	s.Production, s.BackupKeyFile = false, ""
+	s.Production, s.BackupKeyFile, s.NoBackups = false, "", true
 	s.share("seal: {key: 'file:ROOT/etc/kek'}")
 	if next := s.succeeds().Next; len(next) > 0 {
 		t.Errorf("next = %q, want none", next)
@@ -205,7 +205,10 @@ func TestProductionRejectsBadInput(t *testing.T) {
 		"missing file":      {func(s *site) { s.remove("upload") }, "no such file"},
 		"empty file":        {func(s *site) { s.put("upload", "") }, "32 raw bytes"},
 		"part of a key":     {func(s *site) { s.put("upload", asBase64(someKey)[:40]) }, "the whole key"},
-		"standard input":    {func(s *site) { s.BackupKeyFile = "-" }, "not standard input"},
+		"empty input":       {func(s *site) { s.BackupKeyFile = "-" }, "standard input must contain"},
+		"no decision":       {func(s *site) { s.Production, s.BackupKeyFile = false, "" }, "--no-backups instead"},
+		"both decisions":    {func(s *site) { s.NoBackups = true }, "only one of them"},
+		"two inputs":        {func(s *site) { s.Role, s.BackupKeyFile = RoleJoin, "-" }, "both the token and"},
 		"the key as a name": {func(s *site) { s.BackupKeyFile = asBase64(someKey) }, "not the key itself"},
 		"a bad address":     {func(s *site) { s.Advertise = "0.0.0.0" }, "wildcard"},
 		"keys in the data":  {func(s *site) { s.DataDir = s.root }, "seal.key is in the data directory"},
@@ -454,9 +457,9 @@ func TestSharingTheSettingsLater(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	block := regexp.MustCompile("(?s)`init --production` writes[^`]*```yaml\n(.*?)```").FindSubmatch(page)
+	block := regexp.MustCompile("(?s)`init` writes these[^`]*```yaml\n(.*?)```").FindSubmatch(page)
 	if block == nil {
-		t.Fatal("the guide does not list the lines of --production")
+		t.Fatal("the guide does not list the lines that init writes")
 	}
 
 	s := newSite(t)

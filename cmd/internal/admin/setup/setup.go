@@ -6,6 +6,7 @@ import (
 	"bufio"
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -22,14 +23,20 @@ import (
 	systemd "countersign.io/countersign/cmd/internal/service"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/parse/typed"
 )
 
 // The roles of a machine.
 const (
-	RoleFirst = "first"
-	RoleJoin  = "join"
-	RoleAgent = "agent"
+	RoleFirst   = "first"
+	RoleJoin    = "join"
+	RoleAgent   = "agent"
+	RoleRestore = "restore"
 )
+
+// Roles lists the roles.
+func Roles() []string { return []string{RoleFirst, RoleJoin, RoleAgent, RoleRestore} }
 
 // Answers come from flags, or from a terminal.
 type Answers struct {
@@ -39,13 +46,16 @@ type Answers struct {
 	Ensure, ReplaceToken, Start bool
 	Wait                        time.Duration // for Start
 
-	Production    bool
-	BackupKeyFile string
+	Production, NoBackups bool // Run sets Production for a new member that gets backups by default
+	BackupKeyFile         string
+	Backup                string // for RoleRestore: a directory of backups, or one of them
+	JSON                  bool   // the caller prints the Result
 
 	token    []byte // as it was saved or typed
 	hasToken bool   // there is one to store, although it may be empty or invalid
 	found    machine
 	unit     *systemd.Service // nil without Start
+	timers   []systemd.Timer  // that Start enables
 	result   Result
 
 	sharedKeys []string // the settings that SharedFile has
@@ -60,7 +70,8 @@ type Result struct {
 	Changed    bool   `json:"changed"` // init wrote a file, or enabled or started the service
 	Joined     bool   `json:"joined"`  // the machine has been in a cluster, so Ensure needs no token
 
-	Next []string `json:"next,omitempty"` // with Production or BackupKeyFile, what is left for a person to do
+	Next     []string        `json:"next,omitempty"`     // what is left for a person to do
+	Restored json.RawMessage `json:"restored,omitempty"` // what "backup restore" has reported
 }
 
 // Run sets the machine up, and tells out what it does. If stdin is a terminal, it asks on stderr for missing answers.
@@ -74,6 +85,9 @@ func (a *Answers) Run(ctx context.Context, stdin io.Reader, out, stderr io.Write
 	err := a.complete(ctx, q, stdin)
 	if err == nil {
 		err = a.write(ctx, out)
+	}
+	if err == nil && a.Role == RoleRestore {
+		err = a.restore(ctx, out, stderr)
 	}
 	if errors.Is(err, fs.ErrPermission) {
 		err = fmt.Errorf("%w. Run init as root. To try Countersign without root, run: `countersign dev`", err)
@@ -101,6 +115,12 @@ func (a *Answers) complete(ctx context.Context, q *questions, stdin io.Reader) (
 	if err != nil {
 		return err
 	}
+	a.Role = strings.ToLower(a.Role)
+	if a.Role == RoleRestore {
+		if err := a.withdrawGrants(); err != nil {
+			return err
+		}
+	}
 	if err := a.checkFlags(); err != nil {
 		return err
 	}
@@ -115,52 +135,45 @@ func (a *Answers) complete(ctx context.Context, q *questions, stdin io.Reader) (
 	if err := a.checkName(); err != nil {
 		return err
 	}
-	if a.Production {
-		if err := a.planKeys(); err != nil {
-			return err
-		}
-	} else if a.Role != RoleAgent {
-		if err := a.planPlainSealKey(); err != nil {
-			return err
-		}
-	}
-	if a.Role == RoleFirst {
-		if err := a.planBackupKey(); err != nil {
-			return err
-		}
-	}
-	if a.Start {
-		if err := a.findUnit(ctx); err != nil {
-			return err
-		}
-	}
 
+	if err := a.completeToken(ctx, q, stdin); err != nil {
+		return err
+	}
 	if a.Role != RoleAgent && !a.found.configured {
 		if err := a.completeMember(ctx, q); err != nil {
 			return err
 		}
 	}
-	if err := a.completeToken(ctx, q, stdin); err != nil || a.Role != RoleJoin {
-		return err
+	if a.Role != RoleAgent {
+		if err := a.planKeys(stdin); err != nil {
+			return err
+		}
 	}
-	return a.planBackupKey() // the token says whether the cluster has one
+	if a.Start {
+		return a.findUnit(ctx)
+	}
+	return nil
 }
 
 // checkFlags rejects flags that do not go together, and gives the others the form that the configuration has.
 func (a *Answers) checkFlags() (err error) {
-	a.Role = strings.ToLower(a.Role)
-	if !slices.Contains([]string{RoleFirst, RoleJoin, RoleAgent}, a.Role) {
-		return fmt.Errorf("%w: the machine's role must be first, join or agent", identity.ErrInvalid)
-	}
 	switch {
-	case a.Role == RoleFirst && a.TokenFile != "":
+	case !slices.Contains(Roles(), a.Role):
+		return fmt.Errorf("%w: the machine's role must be first, join or agent. To restore a backup, use "+
+			"\"countersign init restore DIR\"", identity.ErrInvalid)
+	case a.Role == RoleRestore && a.Backup == "":
+		return fmt.Errorf("%w: the backups are required. Add their directory after \"countersign init restore\"",
+			identity.ErrInvalid)
+	case a.Role != RoleRestore && a.Backup != "":
+		return fmt.Errorf("%w: only \"init restore\" takes a second argument", identity.ErrInvalid)
+	case a.isFirst() && a.TokenFile != "":
 		return fmt.Errorf("%w: the first member needs no token. To join an existing cluster, use \"countersign init "+
 			"join\"",
 			identity.ErrInvalid)
 	case a.Role == RoleAgent && a.TrustDomain+a.Advertise+a.SharedFile+a.DataDir != "":
 		return fmt.Errorf("%w: an agent needs only --token-file, because the token identifies its cluster. Remove "+
 			"--trust-domain, --advertise, --shared-file and --data-dir", identity.ErrInvalid)
-	case a.Role != RoleFirst && len(a.Peers) > 0:
+	case !a.isFirst() && len(a.Peers) > 0:
 		return fmt.Errorf("%w: only the first member takes --peers. Other machines find the members by their token",
 			identity.ErrInvalid)
 	case a.ReplaceToken && a.Role != RoleAgent:
@@ -169,9 +182,15 @@ func (a *Answers) checkFlags() (err error) {
 	case a.ReplaceToken && a.Ensure:
 		return fmt.Errorf("%w: --ensure leaves an agent that has joined alone, but --replace-token gives it a new "+
 			"token. Use only one of them", identity.ErrInvalid)
-	case (a.Production || a.BackupKeyFile != "") && a.Role == RoleAgent:
-		return fmt.Errorf("%w: only a member takes --production and --backup-key-file, because an agent has no seal "+
-			"key and no backups", identity.ErrInvalid)
+	case (a.Production || a.NoBackups || a.BackupKeyFile != "") && a.Role == RoleAgent:
+		return fmt.Errorf("%w: only a member takes --production, --no-backups and --backup-key-file, because an "+
+			"agent has no seal key and no backups", identity.ErrInvalid)
+	case a.Production && a.NoBackups:
+		return fmt.Errorf("%w: --production schedules backups, but --no-backups does not. Use only one of them",
+			identity.ErrInvalid)
+	case durable.IsStdin(a.TokenFile) && durable.IsStdin(a.BackupKeyFile):
+		return fmt.Errorf("%w: standard input cannot hold both the token and the backup key. Omit "+
+			"--backup-key-file, because a member that joins gets that key from the cluster", identity.ErrInvalid)
 	case a.Start && a.Wait <= 0:
 		return fmt.Errorf("%w: --wait must be above 0, such as 1m", identity.ErrInvalid)
 	}
@@ -225,8 +244,19 @@ func (a *Answers) completeToken(ctx context.Context, q *questions, stdin io.Read
 	return err
 }
 
+// completeMember is for a member that gets new settings. One that joins needs its token first.
 func (a *Answers) completeMember(ctx context.Context, q *questions) error {
-	err := q.ask(ctx, &a.TrustDomain, "Trust domain, the first part of every identity, such as example.org", "",
+	token, err := a.memberToken()
+	if err != nil {
+		return err
+	}
+	a.TrustDomain = cmp.Or(a.TrustDomain, token.TrustDomain)
+	if given := typed.TrustDomain(a.TrustDomain); token.TrustDomain != "" && given != token.TrustDomain {
+		return fmt.Errorf("%w: the join token is for the trust domain %s, not %.255q. Use a token of the right "+
+			"cluster, or correct --trust-domain or the shared file", identity.ErrInvalid, token.TrustDomain, given)
+	}
+
+	err = q.ask(ctx, &a.TrustDomain, "Trust domain, the first part of every identity, such as example.org", "",
 		"--trust-domain is required. It is the first part of every SPIFFE ID, such as example.org")
 	if err != nil {
 		return err
@@ -238,9 +268,15 @@ func (a *Answers) completeMember(ctx context.Context, q *questions) error {
 	}
 	err = q.ask(ctx, &a.Advertise, "Address by which other machines reach this member", host,
 		"--advertise is required")
+	if err != nil {
+		return err
+	}
 	a.Advertise = withPort(a.Advertise)
-	return err
+	return a.chooseBackups(ctx, q, token.BackupKey != "")
 }
+
+// isFirst reports whether the member begins a cluster, with a new CA or from a backup.
+func (a *Answers) isFirst() bool { return a.Role == RoleFirst || a.Role == RoleRestore }
 
 // peerCharacters allows names and IP addresses, with or without a port. The configuration's check parses them.
 var peerCharacters = regexp.MustCompile(`^[\w:[][-\w.:%\]]*$`)

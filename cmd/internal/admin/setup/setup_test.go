@@ -65,7 +65,7 @@ func TestJoinByQuestions(t *testing.T) {
 		t.Fatal(err)
 	}
 	a := Answers{Dir: dir, DataDir: dir + "/my: data", Name: "1"}
-	out, err := typing(t.Context(), a, "Join", " example.org\r", "2001:db8::1", secret)
+	out, err := typing(t.Context(), a, "Join", secret, " example.org\r", "2001:db8::1")
 	if err != nil || strings.Contains(out, secret) {
 		t.Fatalf("%v: %s", err, out)
 	}
@@ -118,9 +118,11 @@ func TestWrongAnswersWriteNothing(t *testing.T) {
 	for want, lines := range map[string][]string{
 		"first, join or agent":  {"leader"},
 		"got no answer":         {"first"},
-		"trust_domain":          {"first", "an example", ""},
-		"wildcard address":      {"first", "example.org", "0.0.0.0"},
-		"token create --server": {"join", "example.org", "", secret},
+		"trust_domain":          {"first", "an example", "", "none"},
+		"wildcard address":      {"first", "example.org", "0.0.0.0", "none"},
+		"token create --server": {"join", secret},
+		"Give its name":         {"first", "example.org", "", ""},
+		"backups are required":  {"restore"},
 		"Copy the whole token":  {"agent", secret[:len(secret)-9]},
 	} {
 		dir := t.TempDir()

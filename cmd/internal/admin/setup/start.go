@@ -24,10 +24,16 @@ func (a *Answers) findUnit(ctx context.Context) error {
 			"--start and start the program yourself", identity.ErrPrecondition, s.unit, s.file)
 	}
 
-	for _, timer := range a.timers() {
-		if !timer.Loaded(ctx) {
-			return fmt.Errorf("%w: --production --start enables %s, but that unit is missing or masked. Install the "+
-				"package or unmask the unit, or omit --start", identity.ErrPrecondition, timer)
+	if !a.hasSchedule() {
+		return nil
+	}
+	for _, timer := range []systemd.Timer{"countersign-check.timer", "countersign-rehearse.timer"} {
+		switch {
+		case timer.Loaded(ctx):
+			a.timers = append(a.timers, timer)
+		case a.Production: // otherwise the admin of an existing member may have masked the timer on purpose
+			return fmt.Errorf("%w: --start enables %s, but that unit is missing or masked. Install the package or "+
+				"unmask the unit, or omit --start", identity.ErrPrecondition, timer)
 		}
 	}
 	return nil
@@ -56,7 +62,7 @@ func (a *Answers) start(ctx context.Context, out, progress io.Writer) error {
 
 	if err := cli.Wait(ctx, progress, a.Wait, a.unit.Ready); err != nil {
 		outcome := "The service keeps trying"
-		if a.Production {
+		if len(a.timers) > 0 {
 			outcome += ". Once it is ready, repeat this command with --ensure to enable the timers"
 		}
 		return a.abandonStart(ctx, err, outcome)
@@ -66,17 +72,9 @@ func (a *Answers) start(ctx context.Context, out, progress io.Writer) error {
 	return a.startTimers(ctx, out)
 }
 
-// timers returns the timers that --start enables.
-func (a *Answers) timers() []systemd.Timer {
-	if !a.Production {
-		return nil
-	}
-	return []systemd.Timer{"countersign-check.timer", "countersign-rehearse.timer"}
-}
-
 // startTimers runs once the member is ready, so that a start that is abandoned leaves no timer that can only fail.
 func (a *Answers) startTimers(ctx context.Context, out io.Writer) error {
-	for _, timer := range a.timers() {
+	for _, timer := range a.timers {
 		started, err := timer.Start(ctx)
 		if err != nil {
 			return fmt.Errorf("%w\nThe member is running. To enable its timers, repeat this command with --ensure", err)
@@ -109,7 +107,7 @@ func (a *Answers) adviseStart(out io.Writer) {
 	if a.Role == RoleFirst && !a.found.configured {
 		a.adviseFirstStart(out)
 	}
-	if a.Production && a.packagedUser() != nil {
+	if a.hasSchedule() && a.packagedUser() != nil {
 		fmt.Fprintln(out, "\nTo start the service and its timers, repeat this command with --ensure and --start.")
 		return
 	}

@@ -50,6 +50,24 @@ func (a *Answers) checkedToken(raw []byte) ([]byte, error) {
 	return append(bytes.Clone(text), '\n'), nil
 }
 
+// memberToken returns the token of a member that joins: the new one, or else the stored one. It returns the zero Token
+// if there is none.
+func (a *Answers) memberToken() (node.Token, error) {
+	if a.Role != RoleJoin {
+		return node.Token{}, nil
+	}
+	raw := a.token
+	if !a.hasToken {
+		raw, _ = readToken(a.found.tokenFile, nil) // a member that has joined may have none
+	}
+	text, err := a.checkedToken(raw)
+	if err != nil && a.hasToken {
+		return node.Token{}, err
+	}
+	t, _ := node.ParseToken(string(text))
+	return t, nil
+}
+
 // storeToken writes the token's file. Only Ensure and ReplaceToken replace another token.
 func (a *Answers) storeToken(out io.Writer) error {
 	path, mayReplace := a.found.tokenFile, a.Ensure || a.ReplaceToken

@@ -93,11 +93,7 @@ func (a *Answers) render() (string, error) {
 		}
 	}
 	text += a.unlessShared("audit.file.compress", newServerSettings)
-	if a.Production {
-		text += a.renderProduction()
-	} else {
-		text += a.renderPlainSeal()
-	}
+	text += a.renderKeys()
 	tail = strings.Replace(tail, defaultSealSettings, "", 1)
 	// The package's file keeps the former path, because a change to it would make dpkg stop and ask.
 	tail = strings.Replace(tail, "#admin_socket: "+config.FormerAdminSocket,
@@ -141,8 +137,10 @@ func (a *Answers) write(ctx context.Context, out io.Writer) (err error) {
 			return err
 		}
 	}
-	if err := a.wrapBackupKey(ctx, text); err != nil {
-		return err
+	if a.isFirst() {
+		if err := a.prepareFirst(ctx, text); err != nil {
+			return err
+		}
 	}
 
 	if err := durable.MakeDirs(a.Dir, 0o755); err != nil {
@@ -168,6 +166,11 @@ func (a *Answers) write(ctx context.Context, out io.Writer) (err error) {
 	if err := a.checkUnused(); err != nil { // the questions may have taken long
 		return err
 	}
+	if a.isFirst() {
+		if err := a.makeDataDir(); err != nil {
+			return fmt.Errorf("creating the data directory (--data-dir): %w", err)
+		}
+	}
 	if err := a.grantFirstStart(); err != nil {
 		return err
 	}
@@ -180,6 +183,22 @@ func (a *Answers) write(ctx context.Context, out io.Writer) (err error) {
 		fmt.Fprint(out, unitNeeds(a.DataDir))
 	}
 	return nil
+}
+
+// prepareFirst makes the checks that need a first member's complete settings. text is the new configuration, and is
+// empty if the existing one stays.
+func (a *Answers) prepareFirst(ctx context.Context, text string) error {
+	c, err := config.ParseServer(a.service().file, []byte(text))
+	if a.found.configured {
+		c, err = config.LoadServer(a.service().file)
+	}
+	if err == nil && a.Role == RoleRestore {
+		err = a.checkBackup(ctx, c)
+	}
+	if err != nil {
+		return err
+	}
+	return a.wrapBackupKey(ctx, c)
 }
 
 func (a *Answers) reportKept(out io.Writer, newToken bool) {
