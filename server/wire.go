@@ -311,7 +311,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	}))
 	s.authority, err = authority.New(demand(m, authority.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Clock: s.clock, Ready: s.Ready,
-		ReadBarrier: cluster.ReadBarrier,
+		ReadBarrier: cluster.ReadBarrier, SearchLogs: logs.Search,
 		Keys: &authority.Keys{
 			Self: c.Self, KeySettings: c.Authority.KeySettings,
 			Seal: c.Sealing.Seal, SealTerm: c.Sealing.TermOf, SealedBefore: s.membership.SealedBefore,

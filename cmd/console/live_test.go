@@ -195,6 +195,20 @@ func TestRotationIsLive(t *testing.T) {
 	})
 }
 
+func TestRollbackIsShownAsOne(t *testing.T) {
+	for rollback, want := range map[bool]string{false: "is being rotated", true: "is being rolled back"} {
+		withRig(t, func(r *rig) {
+			rotation := &adminv1.Rotation{Kind: "x509", Phase: "revoke", Rollback: rollback}
+			r.member.set("GetRotation", &adminv1.RotationList{Rotations: []*adminv1.Rotation{rotation}})
+			r.enter()
+			page := r.expect(200, want, r.base+"overview")
+			if offered := strings.Contains(page, "bundle rollback"); offered == rollback {
+				t.Errorf("after a rollback: %t; the page offers one: %t", rollback, offered)
+			}
+		})
+	}
+}
+
 func TestFirstScreenShowsHostileNames(t *testing.T) {
 	const name = "<img src=x>\u202e\x1b[2J\"'\r\nevent: ended"
 	withRig(t, func(r *rig) {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -121,12 +122,19 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 				identity.ErrPrecondition, kind, old.StartedAt.UTC().Format(time.RFC3339), old.Phase)
 		}
 		// Speed up the running rotation. Its prepared authority can sign soonest, because clients already trust it.
-		r.Why += s.reusedKeyNote(kind)
+		// A repeated command neither restarts the wait, nor replaces a deadline by its default.
 		hurried := old
-		hurried.Compromised = true
-		hurried.Why, hurried.Taint, hurried.AckDeadline, hurried.UseDeadline, hurried.NotBefore =
-			r.Why, true, r.AckDeadline, r.UseDeadline, time.Time{}
-		hurried.Ignore, hurried.PhaseAt = merged(old.Ignore, r.Ignore), s.cfg.Clock.TimeOnRecord(ctx)
+		if !old.Compromised {
+			hurried.Why, hurried.PhaseAt = r.Why+s.reusedKeyNote(kind), s.cfg.Clock.TimeOnRecord(ctx)
+		}
+		if !old.Compromised || req.AckDeadline != nil {
+			hurried.AckDeadline = r.AckDeadline
+		}
+		if !old.Compromised || req.UseDeadline != nil {
+			hurried.UseDeadline = r.UseDeadline
+		}
+		hurried.Compromised, hurried.Taint, hurried.NotBefore = true, true, time.Time{}
+		hurried.Ignore = merged(old.Ignore, r.Ignore)
 		return s.submitRotation(ctx, hurried, old.Revision, req.DryRun)
 	}
 	if err := s.mayPrepare(kind); err != nil {
@@ -194,7 +202,7 @@ func (s *Service) rotationToWire(ctx context.Context, r identity.Rotation) *admi
 		StartedAt: api.TimeToWire(r.StartedAt),
 		PhaseAt:   api.TimeToWire(r.PhaseAt),
 		NotBefore: api.TimeToWire(r.NotBefore), Ignore: r.Ignore, Taint: r.Taint,
-		Problem: s.rotations.problemOf(r.Kind),
+		Problem: s.rotations.problemOf(r.Kind), Rollback: isRollback(&r),
 	}
 	var d time.Duration
 	switch r.Phase {
@@ -361,6 +369,12 @@ func (s *Service) checkUntainted(ctx context.Context) error {
 	return err
 }
 
+// rollbackReason begins the reason of a rotation that was rolled back. Every release has stored these words, so they
+// also identify a rollback that an older member has made.
+const rollbackReason = "rolled back by "
+
+func isRollback(r *identity.Rotation) bool { return strings.HasPrefix(r.Why, rollbackReason) }
+
 // Rollback undoes a rotation. Before activation it drops the new authority. After activation the old authority signs
 // again, and the new one is revoked like any retired authority.
 func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*adminv1.Rotation, error) {
@@ -372,13 +386,22 @@ func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*
 		return nil, err
 	}
 	r, ok := s.rotation(kind)
-	if !ok || r.Ended() {
+	switch {
+	case isRollback(&r) && r.Ended():
+		return nil, fmt.Errorf("%w: there is nothing to undo, because the last rotation of the %s authority is "+
+			"already rolled back. To start a new rotation, run: `countersign bundle rotate --kind %[2]s`",
+			identity.ErrPrecondition, kind)
+	case isRollback(&r): // undoing it would make the rejected authority sign again
+		out := s.rotationToWire(ctx, r)
+		out.DryRun = req.DryRun
+		return out, nil
+	case !ok || r.Ended():
 		return nil, fmt.Errorf(
 			"%w: no rotation of the %s authority is in progress, and a finished rotation cannot be rolled back. To "+
 				"replace the current authority, run: `countersign bundle rotate --kind %s`",
 			identity.ErrPrecondition, kind, kind)
 	}
-	why := "rolled back by " + rpc.CallOf(ctx).Name()
+	why := rollbackReason + rpc.CallOf(ctx).Name()
 	fresh, made := s.findAuthority(kind, r.New, "")
 	now := s.cfg.Clock.TimeOnRecord(ctx)
 	if r.New == "" || !made || fresh.State == identity.AuthorityPrepared {

@@ -11,6 +11,8 @@ import (
 	"context"
 	"time"
 
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/probe"
@@ -46,6 +48,8 @@ type Config struct {
 	Names  Names
 	// Health is that of peers.Cluster. It tells which members a new chain must allow for; nil: all run this release.
 	Health func(ctx context.Context) ([]peers.MemberHealth, error)
+	// SearchLogs passes the matching audit records of all members to take; nil: a dry run names no minted SVID.
+	SearchLogs func(ctx context.Context, take func(*audit.Record), queries ...*adminv1.AuditQuery) (gaps []string)
 }
 
 // Names holds the settings whose names a new chain must allow.

@@ -106,6 +106,9 @@ func (s *Service) holdersOfRotation(ctx context.Context, r *identity.Rotation, d
 	for _, a := range s.alsoRevoked(r) {
 		all = append(all, revokedToo(a))
 	}
+	if dry { // once the rotation runs, its gate shows what is left
+		all = append(all, s.cutOff(ctx, r, old)...)
+	}
 	return s.holdersToWire(all, dry)
 }
 

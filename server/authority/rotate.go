@@ -505,7 +505,7 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull t
 		}
 		return 0, s.enterPhase(ctx, r, identity.RotationDone)
 	case s.wentBack(&r, old): // a rollback was interrupted before its second write
-		r.New, r.Old = r.Old, r.New
+		r.New, r.Old, r.Why = r.Old, r.New, rollbackReason+"an admin"
 		return 0, s.enterPhase(ctx, r, identity.RotationRevoke)
 	case old.State != identity.AuthorityRetiring && old.State != identity.AuthorityTainted:
 		return 0, fmt.Errorf("%w: the rotation cannot revoke the old authority %s, because it is %s. Activate "+

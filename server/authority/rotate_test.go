@@ -416,6 +416,13 @@ func TestRollback(t *testing.T) {
 			} else if err != nil {
 				t.Fatal(err)
 			}
+			before := r.rotation(x509Kind).Revision
+			for _, force := range []bool{false, true} {
+				err := roll(r, force)
+				if (err == nil) != (want == identity.RotationRevoke) || r.rotation(x509Kind).Revision != before {
+					t.Errorf("a repeated rollback returns %v and leaves %+v, want no change", err, r.rotation(x509Kind))
+				}
+			}
 			r.at(x509Kind, want)
 			if got := r.Active(x509Kind); got.ID != old.ID || !got.TaintedAt.IsZero() && phase != "revoke, tainted" {
 				t.Errorf("%s signs", got.ID)

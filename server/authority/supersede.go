@@ -60,7 +60,11 @@ func (s *Service) rotationToRevoke(ctx context.Context, a *identity.Authority, w
 	last, ok := s.rotation(a.Kind)
 	running := ok && !last.Ended()
 	if running && (last.Taint || last.Phase == identity.RotationRevoke) {
-		if !last.Compromised {
+		switch {
+		case last.Compromised:
+		case isRollback(&last): // it must stay one
+			last.Why += "; " + why
+		default:
 			last.Why = why + s.reusedKeyNote(a.Kind)
 		}
 		return s.dated(ctx, asEmergency(last, use)), nil

@@ -353,22 +353,25 @@ func (x *RollbackRequest) GetDryRun() bool {
 }
 
 type Rotation struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
-	Phase         string                 `protobuf:"bytes,2,opt,name=phase,proto3" json:"phase,omitempty"` // prepare, activate, revoke, done, rolledback
-	NewAuthority  string                 `protobuf:"bytes,3,opt,name=new_authority,json=newAuthority,proto3" json:"new_authority,omitempty"`
-	OldAuthority  string                 `protobuf:"bytes,4,opt,name=old_authority,json=oldAuthority,proto3" json:"old_authority,omitempty"`
-	Why           string                 `protobuf:"bytes,5,opt,name=why,proto3" json:"why,omitempty"`
-	StartedAt     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
-	PhaseAt       *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=phase_at,json=phaseAt,proto3" json:"phase_at,omitempty"`
-	NotBefore     *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=not_before,json=notBefore,proto3" json:"not_before,omitempty"` // the new one signs at the earliest
-	Deadline      *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=deadline,proto3" json:"deadline,omitempty"`                    // of the phase; absent: none
-	Ignore        []string               `protobuf:"bytes,10,rep,name=ignore,proto3" json:"ignore,omitempty"`
-	Gate          *Gate                  `protobuf:"bytes,11,opt,name=gate,proto3" json:"gate,omitempty"`       // absent in a phase without one
-	Problem       string                 `protobuf:"bytes,12,opt,name=problem,proto3" json:"problem,omitempty"` // what keeps the leader from the next step, other than the gate
-	DryRun        bool                   `protobuf:"varint,13,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	Taint         bool                   `protobuf:"varint,14,opt,name=taint,proto3" json:"taint,omitempty"`
-	Holders       []*TrustHolder         `protobuf:"bytes,15,rep,name=holders,proto3" json:"holders,omitempty"`
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Kind         string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	Phase        string                 `protobuf:"bytes,2,opt,name=phase,proto3" json:"phase,omitempty"` // prepare, activate, revoke, done, rolledback
+	NewAuthority string                 `protobuf:"bytes,3,opt,name=new_authority,json=newAuthority,proto3" json:"new_authority,omitempty"`
+	OldAuthority string                 `protobuf:"bytes,4,opt,name=old_authority,json=oldAuthority,proto3" json:"old_authority,omitempty"`
+	Why          string                 `protobuf:"bytes,5,opt,name=why,proto3" json:"why,omitempty"`
+	StartedAt    *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
+	PhaseAt      *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=phase_at,json=phaseAt,proto3" json:"phase_at,omitempty"`
+	NotBefore    *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=not_before,json=notBefore,proto3" json:"not_before,omitempty"` // the new one signs at the earliest
+	Deadline     *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=deadline,proto3" json:"deadline,omitempty"`                    // of the phase; absent: none
+	Ignore       []string               `protobuf:"bytes,10,rep,name=ignore,proto3" json:"ignore,omitempty"`
+	Gate         *Gate                  `protobuf:"bytes,11,opt,name=gate,proto3" json:"gate,omitempty"`       // absent in a phase without one
+	Problem      string                 `protobuf:"bytes,12,opt,name=problem,proto3" json:"problem,omitempty"` // what keeps the leader from the next step, other than the gate
+	DryRun       bool                   `protobuf:"varint,13,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	Taint        bool                   `protobuf:"varint,14,opt,name=taint,proto3" json:"taint,omitempty"`
+	Holders      []*TrustHolder         `protobuf:"bytes,15,rep,name=holders,proto3" json:"holders,omitempty"`
+	// The rotation was rolled back. In the phases revoke and done, the authorities have swapped places: new_authority is
+	// the original one, which signs again, and old_authority is the rejected one.
+	Rollback      bool `protobuf:"varint,16,opt,name=rollback,proto3" json:"rollback,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -506,6 +509,13 @@ func (x *Rotation) GetHolders() []*TrustHolder {
 		return x.Holders
 	}
 	return nil
+}
+
+func (x *Rotation) GetRollback() bool {
+	if x != nil {
+		return x.Rollback
+	}
+	return false
 }
 
 // TrustHolder says whether a change has reached somebody who holds the trust domain's roots or JWT keys.
@@ -1077,7 +1087,7 @@ const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\x0fRollbackRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\xc3\x04\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\xdf\x04\n" +
 	"\bRotation\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x14\n" +
 	"\x05phase\x18\x02 \x01(\tR\x05phase\x12#\n" +
@@ -1096,7 +1106,8 @@ const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\aproblem\x18\f \x01(\tR\aproblem\x12\x17\n" +
 	"\adry_run\x18\r \x01(\bR\x06dryRun\x12\x14\n" +
 	"\x05taint\x18\x0e \x01(\bR\x05taint\x12;\n" +
-	"\aholders\x18\x0f \x03(\v2!.countersign.admin.v1.TrustHolderR\aholders\"\xbe\x01\n" +
+	"\aholders\x18\x0f \x03(\v2!.countersign.admin.v1.TrustHolderR\aholders\x12\x1a\n" +
+	"\brollback\x18\x10 \x01(\bR\brollback\"\xbe\x01\n" +
 	"\vTrustHolder\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +

@@ -45,7 +45,7 @@ type TrustClient interface {
 	WatchRotation(ctx context.Context, in *RotationRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Rotation], error)
 	// ChangeRotation sets whom a rotation that is under way does not wait for, and its deadlines.
 	ChangeRotation(ctx context.Context, in *ChangeRotationRequest, opts ...grpc.CallOption) (*Rotation, error)
-	// Rollback undoes the rotation of the kind, at any time before the old authority is revoked.
+	// Rollback undoes the rotation of the kind, at any time before the old authority is revoked. It never undoes a rollback.
 	Rollback(ctx context.Context, in *RollbackRequest, opts ...grpc.CallOption) (*Rotation, error)
 	// By hand, one step at a time. Each is refused while it would break something, and says what.
 	PrepareAuthority(ctx context.Context, in *AuthorityRequest, opts ...grpc.CallOption) (*AuthorityResponse, error)
@@ -185,7 +185,7 @@ type TrustServer interface {
 	WatchRotation(*RotationRequest, grpc.ServerStreamingServer[Rotation]) error
 	// ChangeRotation sets whom a rotation that is under way does not wait for, and its deadlines.
 	ChangeRotation(context.Context, *ChangeRotationRequest) (*Rotation, error)
-	// Rollback undoes the rotation of the kind, at any time before the old authority is revoked.
+	// Rollback undoes the rotation of the kind, at any time before the old authority is revoked. It never undoes a rollback.
 	Rollback(context.Context, *RollbackRequest) (*Rotation, error)
 	// By hand, one step at a time. Each is refused while it would break something, and says what.
 	PrepareAuthority(context.Context, *AuthorityRequest) (*AuthorityResponse, error)

@@ -121,7 +121,7 @@ func (a *admin) rotate(cmd *cobra.Command, req *adminv1.RotateRequest, watch boo
 			printReason(cmd.ErrOrStderr(), res)
 		}
 		printHolders(cmd.ErrOrStderr(), res)
-		return a.watchRotation(cmd, req.Kind)
+		return a.watchRotation(cmd, req.Kind, true)
 	}
 	a.confirm("%s. It continues automatically. To follow it, run: `countersign bundle status --kind %s --watch`",
 		started, res.Kind)
@@ -136,7 +136,7 @@ func rotationStatusCommand(a *admin) *cobra.Command {
 		Example: "  countersign bundle status\n  countersign bundle status --kind x509 --watch",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if watch && kind != "" {
-				return a.watchRotation(cmd, kind)
+				return a.watchRotation(cmd, kind, false)
 			}
 			var res *adminv1.RotationList
 			if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
@@ -152,7 +152,7 @@ func rotationStatusCommand(a *admin) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return a.watchRotation(cmd, running)
+			return a.watchRotation(cmd, running, false)
 		},
 	}
 	kindFlag(cmd, &kind, "")
@@ -231,7 +231,8 @@ func rollbackCommand(a *admin) *cobra.Command {
 	cmd := a.declare(&cobra.Command{
 		Use: "rollback", Short: "Undo a running rotation", Args: cobra.NoArgs,
 		Long: `Undo a running rotation. If the new authority has not started signing, it is dropped. Otherwise the old authority signs
-again, and the new one is revoked once no valid SVID depends on it. A revoked authority cannot be brought back.`,
+again, and the new one is revoked once no valid SVID depends on it. A revoked authority cannot be brought back.
+A second rollback changes nothing.`,
 		Example: "  countersign bundle rollback\n  countersign bundle rollback --kind jwt --dry-run",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var res *adminv1.Rotation
@@ -448,14 +449,20 @@ func (a *admin) completeAuthorities(cmd *cobra.Command, args []string, _ string)
 // watchPause is how long a watch waits before it connects again.
 const watchPause = time.Second
 
-// watchRotation shows a rotation's progress, and then its result.
-func (a *admin) watchRotation(cmd *cobra.Command, kind string) error {
+// watchRotation shows a rotation's progress, and then its result. If this command has started the rotation, it fails
+// when somebody rolls that back.
+func (a *admin) watchRotation(cmd *cobra.Command, kind string, started bool) error {
 	last, err := a.awaitRotation(cmd, kind)
 	if err != nil {
 		return err
 	}
 	if a.out.JSON() {
 		return a.out.Print(cmd.OutOrStdout(), last, nil)
+	}
+	if goesBack(last) && !started {
+		printHolders(cmd.ErrOrStderr(), last)
+		cli.Linef(cmd.OutOrStdout(), "Rolled back to %s authority %s", last.Kind, last.NewAuthority)
+		return nil
 	}
 	if err := reportRotationEnd(cmd, last); err != nil {
 		return err
@@ -467,7 +474,8 @@ func (a *admin) watchRotation(cmd *cobra.Command, kind string) error {
 
 // reportRotationEnd prints whom a finished rotation has reached. It returns an error if the rotation was rolled back.
 func reportRotationEnd(cmd *cobra.Command, last *adminv1.Rotation) error {
-	if last.GetPhase() == string(identity.RotationRolledBack) {
+	rejectedIsGone := goesBack(last) && last.Taint // which is what the taint was for
+	if last.GetPhase() == string(identity.RotationRolledBack) || (goesBack(last) && !rejectedIsGone) {
 		return fmt.Errorf("%w: the rotation was rolled back, so the authority was not replaced (%s)",
 			identity.ErrPrecondition, describeReason(last.Why))
 	}

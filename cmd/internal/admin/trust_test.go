@@ -309,3 +309,20 @@ func TestRotationThatWaitsForItsDateIsWatchedLast(t *testing.T) {
 		}
 	}
 }
+
+func TestRotationTableOfADryRunAndARollback(t *testing.T) {
+	for _, c := range []struct {
+		r          *adminv1.Rotation
+		has, lacks string
+	}{
+		{&adminv1.Rotation{Phase: "prepare", OldAuthority: "aa", DryRun: true}, "Would be revoked: aa", "Phase"},
+		{&adminv1.Rotation{Phase: "rolledback", NewAuthority: "bb", DryRun: true}, "Would be discarded: bb", "Since"},
+		{&adminv1.Rotation{Phase: "revoke", OldAuthority: "bb", Rollback: true}, "Rejected authority: bb", "Step"},
+		{&adminv1.Rotation{Phase: "revoke", OldAuthority: "aa"}, "Old authority: aa", "Rolling back"},
+	} {
+		got := fmt.Sprint(rotationTable(c.r, time.Now()).Rows)
+		if !strings.Contains(got, c.has) || strings.Contains(got, c.lacks) {
+			t.Errorf("got %s, want %q and no %q", got, c.has, c.lacks)
+		}
+	}
+}

@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"regexp"
@@ -52,6 +53,11 @@ func (a *admin) printRotations(cmd *cobra.Command, res *adminv1.RotationList) er
 func rotationTable(r *adminv1.Rotation, now time.Time) (t cli.Table) {
 	add := func(name, value string) { t.Rows = append(t.Rows, []string{name + ":", value}) }
 	add("Kind", r.Kind)
+	if r.DryRun { // the phase and the times would be those of a rotation that does not exist
+		t.Rows = slices.Concat(t.Rows, previewRows(r), holderRows(r.Holders))
+		return t
+	}
+
 	add("Phase", r.Phase)
 	add(currentStep(r))
 	add("Since", timeCell(r.PhaseAt)+" ("+prose.Ago(r.PhaseAt.AsTime(), now)+")")
@@ -62,14 +68,18 @@ func rotationTable(r *adminv1.Rotation, now time.Time) (t cli.Table) {
 		t.Rows = append(t.Rows, adviceRows("Note:",
 			"If this lasts, the step may be failing on the leader. To see why, run: `countersign check`")...)
 	}
+	fresh, old := "New", "Old"
+	if goesBack(r) {
+		fresh, old = "Original", "Rejected"
+	}
 	if r.Phase == string(identity.RotationRevoke) && r.Gate != nil {
-		add("Signing with", "the new authority")
+		add("Signing with", "the "+strings.ToLower(fresh)+" authority")
 	}
 	if len(r.Ignore) > 0 {
 		add("Not waiting for", strings.Join(r.Ignore, " "))
 	}
-	add("New authority", orDash(r.NewAuthority))
-	add("Old authority", orDash(r.OldAuthority))
+	add(fresh+" authority", orDash(r.NewAuthority))
+	add(old+" authority", orDash(r.OldAuthority))
 	add("Started at", timeCell(r.StartedAt))
 	if who, manual := strings.CutPrefix(describeReason(r.Why), startedBy); manual {
 		add("Started by", who)
@@ -78,6 +88,26 @@ func rotationTable(r *adminv1.Rotation, now time.Time) (t cli.Table) {
 	}
 	t.Rows = append(t.Rows, holderRows(r.Holders)...)
 	return t
+}
+
+// goesBack reports whether a rotation was rolled back after its activation, which swaps its two authorities.
+func goesBack(r *adminv1.Rotation) bool {
+	return r.GetRollback() && r.Phase != string(identity.RotationRolledBack)
+}
+
+// previewRows says what the change of a dry run would do.
+func previewRows(r *adminv1.Rotation) (rows [][]string) {
+	rows = [][]string{{"Would sign:", cmp.Or(r.NewAuthority, "a new authority")}, {"Would be revoked:", r.OldAuthority}}
+	if r.Phase == string(identity.RotationRolledBack) {
+		rows = [][]string{{"Would sign:", r.OldAuthority}, {"Would be discarded:", orDash(r.NewAuthority)}}
+	}
+	if len(r.Ignore) > 0 {
+		rows = append(rows, []string{"Would not wait for:", strings.Join(r.Ignore, " ")})
+	}
+	if r.Taint && !strings.HasPrefix(describeReason(r.Why), startedBy) { // an emergency's may have a further step
+		rows = append(rows, adviceRows("Reason:", describeReason(r.Why))...)
+	}
+	return rows
 }
 
 // waitsWithoutReason reports whether a step takes long although it waits for nothing. Only the leader knows the error
@@ -219,8 +249,14 @@ func currentStep(r *adminv1.Rotation) (step, doing string) {
 		}
 		return "Step 2 of 3", "waiting until everyone trusts the new authority"
 	case identity.RotationRevoke:
+		if r.Rollback {
+			return "Rolling back", "waiting for SVIDs from the rejected authority to be replaced or expire"
+		}
 		return "Step 3 of 3", "waiting for SVIDs from the old authority to be replaced or expire"
 	case identity.RotationDone:
+		if r.Rollback {
+			return "Rolled back", "the rejected authority is no longer trusted"
+		}
 		return "Done", "the old authority is no longer trusted"
 	case identity.RotationRolledBack:
 		if r.NewAuthority == "" { // it had none yet, or has left its authority to an operator

@@ -30,6 +30,8 @@ const (
 	Java       Kind = "servers on Java"
 	Pods       Kind = "pods of kube cluster"
 	HSM        Kind = "HSM"
+	CutOff     Kind = "SVIDs"
+	Minted     Kind = "minted SVID of"
 	Earlier    Kind = "SVIDs of the earlier authority"
 	Discarded  Kind = "clients with a copy of the prepared authority"
 	Rotation   Kind = "running rotation of authority"
