@@ -121,8 +121,8 @@ func TestLossEndsAFederation(t *testing.T) {
 }
 
 func TestLossOfAChosenSVIDIsStrict(t *testing.T) {
-	hints := []string{"", "", "db", "db"}
-	for lost, strict := range []bool{true, false, true, false} {
+	hints := []string{"", "", "db", "db", "partner"}
+	for lost, strict := range []bool{true, false, true, false, false} {
 		synctest.Test(t, func(t *testing.T) {
 			c := newCluster(t)
 			m := c.memoryMember("a")

@@ -149,7 +149,7 @@ func stillGives(held, now []grant) bool {
 	})
 }
 
-// keepsTheRest reports whether a workload has only lost identities that no program chooses as the first or by a hint.
+// keepsTheRest reports whether a workload has only lost identities, and none becomes the first or takes over a hint.
 // With a gain as well, an entry may have been edited, and that is strict.
 func keepsTheRest(held, now []grant) bool {
 	if slices.ContainsFunc(now, func(g grant) bool { return !slices.Contains(held, g) }) || len(now) >= len(held) {
@@ -159,7 +159,8 @@ func keepsTheRest(held, now []grant) bool {
 	var mustStay []grant
 	for i, g := range held {
 		sameHint := func(earlier grant) bool { return earlier.hint == g.hint }
-		chosen := i == 0 || (g.hint != "" && !slices.ContainsFunc(held[:i], sameHint))
+		hasHeir := g.hint != "" && !slices.ContainsFunc(held[:i], sameHint) && slices.ContainsFunc(now, sameHint)
+		chosen := i == 0 || hasHeir
 		if chosen || slices.Contains(now, g) {
 			mustStay = append(mustStay, g)
 		}
@@ -219,6 +220,7 @@ func TestModelOfLosses(t *testing.T) {
 		"an edit":                  {[]grant{a, b}, []grant{a, c}, false},
 		"an edit into a copy":      {[]grant{a, b}, []grant{a, a}, false},
 		"the one that a hint has":  {[]grant{a, hinted, sameHint}, []grant{a, sameHint}, false},
+		"the only one of its hint": {[]grant{a, hinted}, []grant{a}, true},
 		"a later one of that hint": {[]grant{a, hinted, sameHint}, []grant{a, hinted}, true},
 	} {
 		if got := keepsTheRest(x.held, x.now); got != x.want {

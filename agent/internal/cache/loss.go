@@ -38,17 +38,17 @@ func (c *Cache) DropEnded(losses []*nodev1.Changed_Loss, revision uint64) (done 
 	return done
 }
 
-// keepsChoices reports whether programs would choose the same identities without the ended SVIDs. Most take the first
-// SVID, and others the first with a certain hint.
+// keepsChoices reports whether no program would choose another identity in place of an ended SVID. Most take the first
+// SVID, and others the first with a certain hint. A hint that is left without an SVID selects nothing.
 func (w *Workload) keepsChoices(ended func(identity.X509SVID) bool) bool {
-	for i, s := range w.svids {
-		sameHint := func(earlier identity.X509SVID) bool { return earlier.Hint == s.Hint }
-		chosen := i == 0 || (s.Hint != "" && !slices.ContainsFunc(w.svids[:i], sameHint))
-		if chosen && ended(s) {
+	for _, s := range w.svids {
+		sameHint := func(other identity.X509SVID) bool { return other.Hint == s.Hint }
+		takesOver := s.Hint != "" && !ended(s) && ended(w.svids[slices.IndexFunc(w.svids, sameHint)])
+		if takesOver {
 			return false
 		}
 	}
-	return len(w.svids) > 0
+	return len(w.svids) > 0 && !ended(w.svids[0])
 }
 
 // dropSVIDs takes the ended SVIDs from a workload. The others may still be kept at its next request.

@@ -23,8 +23,8 @@ func (s *Session) notifyChanged(verdicts map[uint64]verdict) {
 
 // notices returns the messages about the changed workloads.
 //
-// A loss is a strict notice with an addition, because the agent falls back on the strict notice if programs chose an
-// ended SVID by its hint. A member cannot know that, because the entry is gone and its digest does not show the hint.
+// A loss is a strict notice with an addition, because the agent falls back on the strict notice if another SVID takes
+// over an ended one's hint. A member cannot know that, because the entry is gone and its digest does not show the hint.
 func (m *mail) notices() (all []*nodev1.Changed) {
 	var c *nodev1.Changed
 	room := 0
