@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -18,6 +19,7 @@ import (
 	"countersign.io/countersign/internal/task/idle"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // revocationCommand returns the group "revocation".
@@ -248,11 +250,21 @@ func reportRows(kind string, cutOff bool, r *adminv1.RevocationReport) (rows [][
 	} else if r.SecretsSince != nil {
 		add("secrets read", "%d since %s", len(r.Secrets), timeCell(r.SecretsSince))
 	}
-	for _, name := range r.Secrets {
-		add("replace secret", "%s", name)
+	var databases []string // their logins are read like secrets, but nobody can replace one
+	for i, name := range slices.Concat(r.Secrets, r.ReadableSecrets) {
+		switch database, isLogin := strings.CutPrefix(name, secret.DatabasePrefix); {
+		case isLogin:
+			databases = append(databases, database)
+		case i < len(r.Secrets):
+			add("replace secret", "%s", name)
+		default:
+			add("replace secret", "%s (may have been read)", name)
+		}
 	}
-	for _, name := range r.ReadableSecrets {
-		add("replace secret", "%s (may have been read)", name)
+	if len(databases) > 0 {
+		add("database logins", "%s: the logins of the revoked SVIDs end automatically. If the attacker may know "+
+			"another login, revoke its ID too. To list the logins, run: `countersign database leases`",
+			strings.Join(databases, ", "))
 	}
 	if r.SecretsIncomplete {
 		add("not listed", "an attacker may have read more secrets. To see who may read which, run: `countersign "+
