@@ -9,6 +9,7 @@ import (
 	"net"
 	"slices"
 	"sync/atomic"
+	"syscall"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -33,9 +34,13 @@ func (m Members) newConn(address string, first *tls.Conn) (*Conn, error) {
 	// A dialer of our own also keeps gRPC from using HTTPS_PROXY, which leads out of the members' network.
 	dial := func(ctx context.Context, _ string) (net.Conn, error) {
 		if conn := c.unused.Swap(nil); conn != nil {
-			return conn, nil
+			return alertConn{conn}, nil
 		}
-		return m.connect(ctx, address)
+		conn, err := m.connect(ctx, address)
+		if err != nil {
+			return nil, err
+		}
+		return alertConn{conn}, nil
 	}
 	var err error
 	c.ClientConn, err = grpc.NewClient("passthrough:///"+address, append(slices.Clone(m.Options),
@@ -45,6 +50,19 @@ func (m Members) newConn(address string, first *tls.Conn) (*Conn, error) {
 		return nil, fmt.Errorf("%w: member %q: %w", identity.ErrInvalid, address, err)
 	}
 	return c, nil
+}
+
+// alertConn leaves it to the reader to report a connection that the member has closed. In TLS 1.3, a server rejects a
+// certificate only after the client's handshake has ended. A write would then often fail with a broken pipe before gRPC
+// has read the alert that gives the reason. gRPC always reads, so it still notices the failure at once.
+type alertConn struct{ net.Conn }
+
+func (c alertConn) Write(p []byte) (int, error) {
+	n, err := c.Conn.Write(p)
+	if errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET) {
+		return len(p), nil
+	}
+	return n, err
 }
 
 // Close closes the connection, even if no call has used it.

@@ -74,6 +74,8 @@ type Link struct {
 	where  string // its socket, or host:port
 	remote bool
 	who    string // the caller's SPIFFE ID, if remote
+	// session is the context whose login has given that SVID; empty: there is none.
+	session string
 	// expires is the expiry of the connection's SVID, if remote.
 	expires time.Time
 	failed  requestID
@@ -162,9 +164,14 @@ func (l *Link) translateError(err error) error {
 		return fmt.Errorf("%w: cannot reach the members through %s: %s", identity.ErrUnavailable, l.where, *said)
 	case l.relayed:
 		return err
+	case l.session != "" && strings.Contains(text, "remote error: tls:"):
+		return fmt.Errorf("%w: the member at %s no longer accepts your session in context %s, for example because a "+
+			"rotation has revoked its root. To log in again, run: `countersign login --context %[3]s`",
+			identity.ErrUnauthenticated, l.where, l.session)
 	case l.remote && strings.Contains(text, "remote error: tls:"):
 		return fmt.Errorf("%w: the member at %s does not accept the certificate of %s. The certificate may have "+
-			"expired, or belong to another cluster (%v)", identity.ErrUnauthenticated, l.where, l.who, err)
+			"expired, be from a root that was revoked, or belong to another cluster (%v)",
+			identity.ErrUnauthenticated, l.where, l.who, err)
 	case l.remote && errors.Is(err, identity.ErrUnavailable):
 		return fmt.Errorf("asking the member at %s as %s: %w", l.where, l.who, err)
 	case errors.Is(err, identity.ErrUnavailable):

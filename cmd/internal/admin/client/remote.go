@@ -3,6 +3,7 @@ package client
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"time"
@@ -26,7 +27,12 @@ func (t Target) reach(ctx context.Context, servers []string) (*Link, error) {
 		return nil, err
 	}
 	l := &Link{remote: true, who: source.SVID.ID.String(), expires: source.Expires()}
+	l.session, _ = t.ContextName() // source has reported its error
 	l.member, err = source.Dial(ctx, servers, cmp.Or(t.dialer, new(resolve.Dialer)), l.failed.options()...)
+	if l.session != "" && errors.Is(err, identity.ErrUnauthenticated) { // the session's roots verify no member
+		return nil, fmt.Errorf("%w. If the cluster has replaced its root, ask an admin for the new CA pin, and log "+
+			"in again: `countersign login --context %s --ca-pin PIN`", err, l.session)
+	}
 	if err != nil {
 		return nil, err
 	}
