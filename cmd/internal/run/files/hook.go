@@ -26,6 +26,9 @@ const maxOutput = 2048 // bytes of a failed command's output that are logged
 // errNoProcess means that the program has left its PID file behind, or has not filled it yet.
 var errNoProcess = errors.New("there is no process")
 
+// errStartedSince means that the program needs no signal.
+var errStartedSince = errors.New("the program has started since the files changed")
+
 // Hook tells a program to read its files again, by a signal, a command or a request.
 type Hook struct {
 	Signal  string        `yaml:"signal"`
@@ -75,10 +78,10 @@ func (h *Hook) complete(f *faults) {
 }
 
 // run runs the hook once. Its error names neither a command's arguments nor a URL's path, which may hold secrets.
-func (h *Hook) run(ctx context.Context) error {
+func (h *Hook) run(ctx context.Context, c change) error {
 	switch {
 	case h.Signal != "":
-		return h.sendSignal()
+		return h.sendSignal(c)
 	case h.URL != "":
 		return h.request(ctx)
 	case h.output != nil:
@@ -145,7 +148,7 @@ func (h *Hook) request(ctx context.Context) error {
 }
 
 // sendSignal signals the one process that PIDFile names: never a group, all processes, or this one.
-func (h *Hook) sendSignal() error {
+func (h *Hook) sendSignal(c change) error {
 	raw, info, err := files.Read(h.PIDFile, 4096)
 	if err != nil {
 		return fmt.Errorf("sending %s: %w", h.Signal, err)
@@ -168,13 +171,25 @@ func (h *Hook) sendSignal() error {
 		return fmt.Errorf("sending %s to process %d: %w", h.Signal, pid, err)
 	}
 	defer p.Release()
+
+	// The order matters: if the process still exists after the read, the start time is its own.
+	started, startErr := startOf(pid)
 	owner := info.Sys().(*syscall.Stat_t).Uid
-	if err = p.Signal(syscall.Signal(0)); err == nil && os.Geteuid() == 0 && owner != 0 && !runsAs(pid, owner) {
+	switch err = p.Signal(syscall.Signal(0)); {
+	case err != nil:
+	case startErr != nil:
+		return fmt.Errorf("did not send %s, because the start time of process %d is unknown (%v). Let "+
+			"countersign-agent see that process in /proc", h.Signal, pid, startErr)
+	case !c.couldHaveWritten(started, info.ModTime()):
+		return fmt.Errorf("did not send %s, because process %d started after %s was written, so %w that the file "+
+			"belongs to. Start or restart the program", h.Signal, pid, h.PIDFile, errNoProcess)
+	case os.Geteuid() == 0 && owner != 0 && !runsAs(pid, owner):
 		return fmt.Errorf("did not send %s, because the PID file %s belongs to user %d but process %d runs as "+
 			"another user. Change the file's owner to root or to the user of that process",
 			h.Signal, h.PIDFile, owner, pid)
-	}
-	if err == nil {
+	case started > c.uptime:
+		return errStartedSince
+	default:
 		err = p.Signal(signalNumber(h.Signal))
 	}
 	switch {
@@ -187,12 +202,6 @@ func (h *Hook) sendSignal() error {
 		return fmt.Errorf("sending %s to process %d: %w", h.Signal, pid, err)
 	}
 	return nil
-}
-
-// runsAs reports whether uid is the real user of a process, and so could signal it without our help.
-func runsAs(pid int, uid uint32) bool {
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
-	return err == nil && strings.Contains(string(status), fmt.Sprintf("\nUid:\t%d\t", uid))
 }
 
 // findsNobody reports whether err means that a signal's program does not run.

@@ -1,6 +1,7 @@
 package files
 
 import (
+	"errors"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -38,7 +39,7 @@ func TestHookFailures(t *testing.T) {
 		"status 302":        {URL: s.URL + "/moved?sesame", Timeout: time.Minute},
 		"status 500":        {URL: s.URL + "/flood?sesame", Timeout: time.Minute},
 	} {
-		err := h.run(t.Context())
+		err := h.run(t.Context(), changeNow())
 		if err == nil || !strings.Contains(err.Error(), says) || strings.Contains(err.Error(), "sesame") ||
 			len(err.Error()) > 2*maxOutput {
 			t.Errorf("want %s: %.200v", says, err)
@@ -55,9 +56,9 @@ func TestRootSignalsOnlyTheOwnersProcess(t *testing.T) {
 	defer func() { _ = cmd.Process.Kill(); _ = cmd.Wait() }()
 	h := Hook{Signal: "CONT", PIDFile: t.TempDir() + "/pid"}
 	must(t, os.WriteFile(h.PIDFile, []byte(strconv.Itoa(cmd.Process.Pid)+"\n/data\n"), 0o600))
-	must(t, h.sendSignal())
+	must(t, h.sendSignal(changeNow()))
 	must(t, os.Chown(h.PIDFile, 1234, 1234))
-	if err := h.sendSignal(); err == nil || !strings.Contains(err.Error(), "belongs to user 1234") {
+	if err := h.sendSignal(changeNow()); err == nil || !strings.Contains(err.Error(), "belongs to user 1234") {
 		t.Error(err)
 	}
 	if !runsAs(cmd.Process.Pid, 0) {
@@ -69,8 +70,56 @@ func TestEmptyPIDFileMeansThatNothingRuns(t *testing.T) {
 	h := Hook{Signal: "HUP", PIDFile: t.TempDir() + "/pid"}
 	for content, want := range map[string]bool{"": true, "\n": true, "web": false} {
 		must(t, os.WriteFile(h.PIDFile, []byte(content), 0o600))
-		if err := h.run(t.Context()); err == nil || h.findsNobody(err) != want {
+		if err := h.run(t.Context(), changeNow()); err == nil || h.findsNobody(err) != want {
 			t.Errorf("%q: got %v, want an error that means a stopped program: %t", content, err, want)
 		}
 	}
+}
+
+func changeNow() change { return change{uptime: uptime(), bootedAt: bootTime()} }
+
+func TestSignalGoesOnlyToAProcessFromBeforeTheChangeAndThePIDFile(t *testing.T) {
+	before := changeNow()
+	before.uptime -= time.Second
+	pid, reloads := server(t)
+	h := Hook{Signal: "USR1", PIDFile: t.TempDir() + "/pid"}
+	must(t, os.WriteFile(h.PIDFile, []byte(strconv.Itoa(pid)), 0o600))
+	if err := h.sendSignal(before); !errors.Is(err, errStartedSince) {
+		t.Errorf("got %v for a program that started after the change, want no signal", err)
+	}
+
+	must(t, os.Chtimes(h.PIDFile, time.Time{}, time.Now().Add(-time.Hour)))
+	for _, c := range []change{before, changeNow()} {
+		if err := h.sendSignal(c); !h.findsNobody(err) {
+			t.Errorf("got %v for a process that is younger than the PID file, want it to be a stranger", err)
+		}
+	}
+	if reloads() != 0 {
+		t.Fatal("the process got a signal, want none")
+	}
+
+	jumped := changeNow() // the clock has jumped ahead by an hour since the program wrote its PID file
+	jumped.bootedAt = jumped.bootedAt.Add(-time.Hour)
+	must(t, h.sendSignal(jumped))
+	eventually(t, "the signal arrives", func() bool { return reloads() == 1 })
+}
+
+func TestProgramThatStartsAfterTheChangeEndsThePendingSignal(t *testing.T) {
+	r := folderRig(t, keyAndCert+", reload: [{signal: USR1, pid_file: DIR/pid}]")
+	r.start()
+	r.renew()
+	r.renew()
+	r.untilHealth(503, reloadFailed)
+	r.awaitComparison()
+	changed := uptime()
+	r.until("the kernel's next tick", func() bool { return uptime() > changed+20*time.Millisecond })
+
+	pid, reloads := server(t)
+	must(t, os.WriteFile(r.dir+"/pid", []byte(strconv.Itoa(pid)), 0o600))
+	r.untilHealth(200, "ready")
+	if reloads() != 0 {
+		t.Error("the program got a signal for the files that it started with")
+	}
+	r.renew()
+	r.until("the signal for the next change", func() bool { return reloads() == 1 })
 }

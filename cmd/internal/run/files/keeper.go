@@ -336,7 +336,7 @@ func (k *keeper) write() error {
 	k.endsAt = k.plan.endsAt
 	k.mu.Unlock()
 	k.log.Info("wrote the files", "spiffe_id", k.id.String())
-	k.reloads.changed()
+	k.reloads.changed(0)
 	return nil
 }
 

@@ -23,6 +23,7 @@ type reloader struct {
 
 	mu      sync.Mutex
 	changes int
+	last    change
 	err     error // why a hook is still pending
 }
 
@@ -30,10 +31,14 @@ func newReloader(hooks []Hook, program *child, log *slog.Logger, minRetry time.D
 	return &reloader{hooks: hooks, child: program, log: log, minRetry: minRetry, wake: retry.NewSignal()}
 }
 
-// changed makes all reloads due. It never blocks.
-func (r *reloader) changed() {
+// changed makes all reloads due, for files that have changed so long ago. It never blocks.
+func (r *reloader) changed(ago time.Duration) {
 	r.mu.Lock()
+	if r.changes == 0 {
+		r.last.bootedAt = bootTime()
+	}
 	r.changes++
+	r.last.uptime = uptime() - ago
 	r.mu.Unlock()
 
 	r.wake.Notify()
@@ -58,6 +63,7 @@ func (r *reloader) run(ctx context.Context) {
 	}
 
 	var pending []Hook
+	var due change
 	seen := 0 // the changes that pending accounts for
 	reload := task.Task{
 		Name: "reload the program", ReportedBy: reportedAtReady, Log: r.log, Message: "a reload failed: trying again",
@@ -66,11 +72,11 @@ func (r *reloader) run(ctx context.Context) {
 	reload.Every(ctx, task.OnWake, func(ctx context.Context) (err error) {
 		r.mu.Lock()
 		if r.changes != seen {
-			seen, pending = r.changes, r.hooks
+			seen, due, pending = r.changes, r.last, r.hooks
 		}
 		r.mu.Unlock()
 
-		pending, err = r.runHooks(ctx, pending, seen == 1)
+		pending, err = r.runHooks(ctx, pending, &due, seen == 1)
 
 		r.mu.Lock()
 		defer r.mu.Unlock()
@@ -83,18 +89,24 @@ func (r *reloader) run(ctx context.Context) {
 // start, and a program that does not run yet needs no signal.
 //
 // After a later change such a program's signal stays pending, because the program may be starting with the previous
-// files, and would then use them until they expire.
-func (r *reloader) runHooks(ctx context.Context, hooks []Hook, first bool) (pending []Hook, _ error) {
+// files, and would then use them until they expire. A command may prepare files for the hooks after it, so its end
+// counts as the time of the change.
+func (r *reloader) runHooks(ctx context.Context, hooks []Hook, c *change, first bool) (pending []Hook, _ error) {
 	var errs []error
 	for i, h := range hooks {
 		end := func() {}
 		if h.isCommand() {
 			end = lend(r.dirs)
 		}
-		err := h.run(ctx)
+		err := h.run(ctx, *c)
 		end()
+		if h.isPrecondition() && err == nil && len(pending) == 0 {
+			c.uptime = uptime()
+		}
 
 		switch {
+		case errors.Is(err, errStartedSince):
+			r.log.Info("sent no signal, because the program has started with the new files")
 		case err == nil:
 			r.log.Info("reloaded the program")
 		case first && h.findsNobody(err):

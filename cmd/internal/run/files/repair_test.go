@@ -177,6 +177,7 @@ func TestStoppedProgramHoldsUpNoOtherReload(t *testing.T) {
 	must(t, closed.Close())
 	r := folderRig(t, keyAndCert+`, reload: [{signal: USR1, pid_file: DIR/pid}, {url: "http://`+
 		closed.Addr().String()+`/"}, {command: [sh, -c, "echo ran >>DIR/log"]}]`)
+	pid, reloads := server(t) // it is slow to write its PID file
 	r.start()
 	for _, want := range []string{"ran\n", "ran\nran\n"} {
 		r.renew()
@@ -184,7 +185,6 @@ func TestStoppedProgramHoldsUpNoOtherReload(t *testing.T) {
 	}
 	r.untilHealth(503, reloadFailed)
 
-	pid, reloads := server(t)
 	must(t, os.WriteFile(r.dir+"/pid", []byte(strconv.Itoa(pid)), 0o600))
 	r.until("the signal is retried", func() bool { return reloads() == 1 })
 	if got := r.read("log"); got != "ran\nran\n" {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
+	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
@@ -81,7 +82,7 @@ func (w *Watch) follow(ctx context.Context, dir string, interval time.Duration, 
 	}
 
 	reloads := newReloader(w.hooks(), nil, w.Log, interval)
-	reloads.changed()
+	reloads.changed(0)
 	var running sync.WaitGroup
 	defer running.Wait()
 	running.Go(func() { reloads.run(ctx) })
@@ -90,8 +91,19 @@ func (w *Watch) follow(ctx context.Context, dir string, interval time.Duration, 
 		if now, err := os.Readlink(link); err == nil && now != last {
 			last = now
 			changed()
-			reloads.changed()
+			reloads.changed(ageOf(link, interval))
 		}
 	}
 	return nil
+}
+
+// ageOf returns how long ago a link was renamed into place. It errs on the young side, because a program that seems to
+// have started after a change gets no signal. The limit guards against a file system with another clock.
+func ageOf(link string, limit time.Duration) time.Duration {
+	var stat unix.Stat_t
+	if unix.Lstat(link, &stat) != nil || stat.Ctim.Nsec == 0 { // whole seconds are too coarse
+		return 0
+	}
+	const tick = 10 * time.Millisecond
+	return min(max(time.Since(time.Unix(stat.Ctim.Unix()))-tick, 0), limit)
 }

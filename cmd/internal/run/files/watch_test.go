@@ -127,7 +127,7 @@ func TestReloadRefuses(t *testing.T) {
 		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if err := r.hooks()[0].sendSignal(); err == nil || !strings.Contains(err.Error(), says) {
+		if err := r.hooks()[0].sendSignal(changeNow()); err == nil || !strings.Contains(err.Error(), says) {
 			t.Errorf("with %q in the file: %v", text, err)
 		}
 	}
