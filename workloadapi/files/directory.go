@@ -23,8 +23,8 @@ const CheckInterval = time.Second
 // also at intervals, because other programs remove and change files. systemd, for example, does so for
 // RuntimeDirectory= and RemoveIPC=.
 //
-// A Directory keeps only hashes of the files, so it cannot restore anything that its owner no longer passes to Sync.
-// It is safe for concurrent use.
+// A Directory never restores a file that its owner no longer passes to Sync. It keeps only hashes of the files, unless
+// it is lent. It is safe for concurrent use.
 type Directory struct {
 	Path string
 	Mode fs.FileMode  // of the directories that are created if they are missing; the default is 0755
@@ -62,18 +62,19 @@ func (d *Directory) Sync(files []File) (changed bool, err error) {
 	defer root.Close()
 
 	changed = !d.synced || !slices.EqualFunc(d.written, files, hasContent)
+	given := files
 	if !changed {
 		if d.matches(root) {
 			return false, nil
 		}
-		files = d.withAdoptedAccess(files)
+		files = d.asAdopted(files)
 	}
 
 	previous, _ := root.Readlink(DataLink) // write reports an unreadable link
 	if err := errors.Join(d.withdraw(root, d.namesNotIn(files)), d.write(root, files)); err != nil {
 		return false, fmt.Errorf("in %s: %w", d.Path, err)
 	}
-	d.remember(root, files)
+	d.remember(root, given, files)
 
 	var kept []string
 	if changed {
@@ -112,8 +113,9 @@ func (d *Directory) IsCurrent() bool {
 	return d.synced && d.matches(root)
 }
 
-// Lend lets a command of the user's set the files' owners, modes and ACLs, until end is called. What it has set by then
-// counts as correct until the content changes, and a repair restores it.
+// Lend lets a command of the user's edit the files, and set their owners, modes and ACLs, until end is called. What it
+// has made of them counts as correct until Sync gets other content, and a repair restores it. A missing file never
+// counts as correct, because a command that restarts a service can make systemd remove the files.
 func (d *Directory) Lend() (end func()) {
 	count := func(n int) {
 		d.mu.Lock()
@@ -191,7 +193,7 @@ func (d *Directory) namesNotIn(files []File) (names []string) {
 func (d *Directory) withdraw(root *os.Root, names []string) (err error) {
 	for i, r := range d.written {
 		if slices.Contains(names, r.name) {
-			d.written[i].withdrawn = true
+			d.written[i].withdrawn, d.written[i].adopted = true, nil
 		}
 	}
 	for _, name := range names {
@@ -202,17 +204,17 @@ func (d *Directory) withdraw(root *os.Root, names []string) (err error) {
 
 // remember takes the owners and modes from the disk, and not from files. Some file systems ignore what is asked for,
 // and their files would otherwise be repaired for ever.
-func (d *Directory) remember(root *os.Root, files []File) {
+func (d *Directory) remember(root *os.Root, given, files []File) {
 	d.synced, d.written, d.generation = true, nil, accessOf(root, DataLink)
-	for _, f := range files {
+	for i, f := range files {
 		d.written = append(d.written, record{
 			name: f.Name, size: int64(len(f.Data)), sum: sha256.Sum256(f.Data), access: accessOf(root, f.Name),
-			adopted: f.adopted,
+			given: sha256.Sum256(given[i].Data), adopted: f.adopted,
 		})
 	}
 }
 
-// matches compares the disk with the last write. During a loan it adopts the owners and modes that it finds.
+// matches compares the disk with the last write. During a loan it adopts the files that it finds.
 func (d *Directory) matches(root *os.Root) bool {
 	lent := d.lent > 0
 	if lent {
@@ -226,12 +228,12 @@ func (d *Directory) matches(root *os.Root) bool {
 	return ok
 }
 
-// withAdoptedAccess returns the files of a repair, which are in the order of the last write.
-func (d *Directory) withAdoptedAccess(files []File) []File {
+// asAdopted returns the files of a repair, which are in the order of the last write.
+func (d *Directory) asAdopted(files []File) []File {
 	files = slices.Clone(files)
 	for i, r := range d.written {
 		if f, a := &files[i], r.adopted; a != nil {
-			f.adopted, f.Mode, f.UID, f.GID = a, a.mode.Perm(), a.uid, a.gid
+			f.adopted, f.Data, f.Mode, f.UID, f.GID = a, a.data, a.mode.Perm(), a.uid, a.gid
 		}
 	}
 	return files

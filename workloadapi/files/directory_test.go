@@ -129,14 +129,64 @@ func TestRepairRestoresAnACL(t *testing.T) {
 	}
 }
 
-func TestPlantedFileIsNotAdopted(t *testing.T) {
+func TestRepairRestoresWhatACommandHasWritten(t *testing.T) {
+	for _, plain := range []bool{false, true} {
+		d := &Directory{Path: t.TempDir() + "/web", Plain: plain}
+		wantSync(t, d, pair("c", "k"), true)
+		end := d.Lend()
+		must(t, os.Truncate(d.Path+"/key", 0)) // as a shell's redirection does
+		wantSync(t, d, pair("c", "k"), false)
+		wantFile(t, d.Path+"/key", "", 0o600)
+		must(t, os.WriteFile(d.Path+"/key", []byte("k+c"), 0o600))
+		end()
+
+		for _, damage := range []func() error{
+			func() error { return nil },
+			func() error { return os.WriteFile(d.Path+"/key", []byte("k"), 0o600) },
+			func() error { return os.Remove(d.Path + "/cert") },
+			func() error { return os.RemoveAll(d.Path) },
+		} {
+			must(t, damage())
+			wantSync(t, d, pair("c", "k"), false)
+			wantFile(t, d.Path+"/key", "k+c", 0o600)
+			wantFile(t, d.Path+"/cert", "c", 0o644)
+		}
+		wantSync(t, d, pair("c", "2"), true)
+		wantFile(t, d.Path+"/key", "2", 0o600)
+	}
+}
+
+func TestFileThatVanishesDuringACommandIsRestored(t *testing.T) {
+	d := &Directory{Path: t.TempDir() + "/web"}
+	wantSync(t, d, pair("c", "k"), true)
+	end := d.Lend()
+	must(t, os.RemoveAll(d.Path))
+	end()
+	wantSync(t, d, pair("c", "k"), false)
+	wantFile(t, d.Path+"/key", "k", 0o600)
+}
+
+func TestPlantedFileDoesNotGetTheKey(t *testing.T) {
 	d := &Directory{Path: t.TempDir(), Plain: true}
 	wantSync(t, d, pair("c", "k"), true)
 	end := d.Lend()
 	must(t, errors.Join(os.WriteFile(d.Path+"/key", []byte("x"), 0o600), os.Chmod(d.Path+"/key", 0o644)))
 	end()
+	must(t, os.Remove(d.Path+"/key"))
 	wantSync(t, d, pair("c", "k"), false)
-	wantFile(t, d.Path+"/key", "k", 0o600)
+	wantFile(t, d.Path+"/key", "x", 0o644)
+}
+
+func TestStrangersFileIsNotAdopted(t *testing.T) {
+	needRoot(t)
+	d := &Directory{Path: t.TempDir(), Plain: true}
+	must(t, os.Chmod(d.Path, os.ModeSticky|0o777))
+	wantSync(t, d, pair("c", "k"), true)
+	end := d.Lend()
+	must(t, errors.Join(os.WriteFile(d.Path+"/cert", []byte("x"), 0o644), os.Chown(d.Path+"/cert", 1234, 1234)))
+	end()
+	wantSync(t, d, pair("c", "k"), false)
+	wantFile(t, d.Path+"/cert", "c", 0o644)
 }
 
 // The file at the key's name may be a second name of any other file.

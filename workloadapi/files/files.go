@@ -53,7 +53,7 @@ type File struct {
 	// generation, and the others keep their paths.
 	InPlace bool
 
-	adopted *adoption // set if Mode, UID and GID are what a command had given the file that is being repaired
+	adopted *adoption // set if Data, Mode, UID and GID are what a command had given the file that is being repaired
 }
 
 // IsName reports whether a file may have this name.

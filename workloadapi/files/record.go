@@ -15,7 +15,8 @@ import (
 // record describes a file that a Directory has written.
 type record struct {
 	name      string
-	size      int64
+	given     [sha256.Size]byte // of the content that Sync got
+	size      int64             // this and sum describe the content on the disk, which a command may have edited
 	sum       [sha256.Size]byte
 	access    access
 	adopted   *adoption // nil unless the directory has been lent since the content changed
@@ -28,15 +29,18 @@ type access struct {
 	uid, gid int
 }
 
-// adoption is the access that a file had at the end of Directory.Lend.
+// adoption is what a file was at the end of Directory.Lend. The content and the access come from one open file, so a
+// repair gives the key to nobody who has only planted a file under its name.
 type adoption struct {
 	access
-	acl []byte // if there is one, the mode's group bits are its mask, and would mean something else without it
+	data []byte
+	acl  []byte // if there is one, the mode's group bits are its mask, and would mean something else without it
 }
 
 const (
 	aclAttribute = "system.posix_acl_access"
 	maxACL       = 64 << 10 // the kernel's limit for an attribute
+	maxEdited    = 4 << 20  // a file that a command has made larger counts as damaged
 )
 
 // accessOf follows links within root. It returns the zero value if the file is missing.
@@ -54,15 +58,19 @@ func accessIn(info fs.FileInfo) access {
 }
 
 func hasContent(r record, f File) bool {
-	return !r.withdrawn && r.name == f.Name && r.sum == sha256.Sum256(f.Data)
+	return !r.withdrawn && r.name == f.Name && r.given == sha256.Sum256(f.Data)
 }
 
 // matches reports whether a program that opens the file's name reads the recorded content, with the recorded access.
-// With adopt it records the access of such a file instead. Another user may change the file meanwhile, so the read is
-// limited, and goes only to the regular file that was examined.
+// With adopt it records the file as it is instead, unless that is missing. Another user may change the file meanwhile,
+// so the read is limited, and goes only to the regular file that was examined.
 func (r *record) matches(root *os.Root, adopt bool) bool {
 	info, err := root.Stat(r.name)
-	if err != nil || !info.Mode().IsRegular() || info.Size() != r.size {
+	if err != nil || !info.Mode().IsRegular() {
+		return false
+	}
+	mayBeEdited := adopt && info.Size() <= maxEdited && !mayBePlanted(root, info)
+	if info.Size() != r.size && !mayBeEdited {
 		return false
 	}
 
@@ -73,26 +81,28 @@ func (r *record) matches(root *os.Root, adopt bool) bool {
 	}
 	if err == nil {
 		defer in.Close()
-		if opened, err := in.Stat(); err != nil || !os.SameFile(info, opened) || !r.isReadFrom(in) {
+		data := make([]byte, info.Size())
+		defer clear(data)
+		if opened, err := in.Stat(); err != nil || !os.SameFile(info, opened) {
+			return mayBeEdited // the command is at work, and the end of the loan looks again
+		}
+		if _, err := io.ReadFull(in, data); err != nil {
+			return mayBeEdited
+		}
+
+		sum := sha256.Sum256(data)
+		if sum != r.sum && !mayBeEdited {
 			return false
 		}
-		// A repair may give the content only to an owner who is known to have it, and not to one who planted a file.
 		if adopt {
-			r.adopted = &adoption{accessIn(info), aclOf(in)}
+			r.sum, r.adopted = sum, &adoption{accessIn(info), bytes.Clone(data), aclOf(in)}
 		}
 	}
 
 	if adopt {
-		r.access = accessIn(info)
+		r.size, r.access = info.Size(), accessIn(info)
 	}
 	return r.access == accessIn(info)
-}
-
-func (r *record) isReadFrom(in io.Reader) bool {
-	data := make([]byte, r.size)
-	defer clear(data)
-	_, err := io.ReadFull(in, data)
-	return err == nil && sha256.Sum256(data) == r.sum
 }
 
 // aclOf returns nil if the file has no ACL.

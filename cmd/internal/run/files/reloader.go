@@ -16,7 +16,7 @@ import (
 type reloader struct {
 	hooks    []Hook
 	child    *child             // may be nil
-	dirs     []*files.Directory // whose owners and modes the commands may set
+	dirs     []*files.Directory // whose files the commands may edit
 	log      *slog.Logger
 	minRetry time.Duration
 	wake     retry.Signal
