@@ -12,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/workloadapi/internal/generations"
 )
 
@@ -35,6 +36,8 @@ type Directory struct {
 	// Wipe overwrites a withdrawn file for those who have it open. Nobody else may be able to write to the directory,
 	// because another user could put a link to any file there.
 	Wipe bool
+	// Exclusive makes changes fail while another process has such a Directory for the path. Call Unlock at the end.
+	Exclusive bool
 	// Check, if set, gets the directory each time that it is opened. Its error rejects the directory. It must not
 	// call the Directory's methods.
 	Check func(*os.Root) error
@@ -44,6 +47,7 @@ type Directory struct {
 	written    []record // the files of the last such write
 	generation access   // of the generation that has them
 	lent       int      // the loans of Lend that have not ended
+	locked     *os.File // nil unless Exclusive
 }
 
 // Sync makes the directory hold these files. It reports whether their content differs from that of the last successful
@@ -60,6 +64,12 @@ func (d *Directory) Sync(files []File) (changed bool, err error) {
 		return false, fmt.Errorf("creating the directory: %w", err)
 	}
 	defer root.Close()
+
+	if d.Exclusive {
+		if err := d.lock(root); err != nil {
+			return false, fmt.Errorf("in %s: %w", d.Path, err)
+		}
+	}
 
 	changed = !d.synced || !slices.EqualFunc(d.written, files, hasContent)
 	given := files
@@ -135,7 +145,14 @@ func (d *Directory) Withdraw(names ...string) error {
 	if len(names) == 0 {
 		return nil
 	}
-	return d.ifPresent(func(root *os.Root) error { return d.withdraw(root, names) })
+	return d.ifPresent(func(root *os.Root) error {
+		if d.Exclusive && !d.synced { // the files may be another process's; any other error must not keep a key there
+			if err := d.lock(root); errors.Is(err, identity.ErrExists) {
+				return err
+			}
+		}
+		return d.withdraw(root, names)
+	})
 }
 
 // Remove withdraws files, and deletes the directory with everything in it.

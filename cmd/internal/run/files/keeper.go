@@ -91,8 +91,9 @@ func newKeeper(d *folder, f *feed, log *slog.Logger, interval time.Duration) *ke
 		paths = append(paths, filepath.Dir(filepath.Join(d.Path, f.Name)))
 	}
 	slices.Sort(paths)
+	plain := d.Layout == "plain"
 	for _, path := range slices.Compact(paths) {
-		k.dirs = append(k.dirs, &files.Directory{Path: path, Log: log, Plain: d.Layout == "plain"})
+		k.dirs = append(k.dirs, &files.Directory{Path: path, Log: log, Plain: plain, Exclusive: !plain})
 	}
 	k.reloads.dirs = k.dirs
 	k.owner.uid, _ = numberOf(d.Owner) // names are left to updateOwner
@@ -103,6 +104,10 @@ func newKeeper(d *folder, f *feed, log *slog.Logger, interval time.Duration) *ke
 // keep updates the files after every answer of the agent and at intervals, until ctx ends. It calls cannotStart after
 // each failure that startError reports.
 func (k *keeper) keep(ctx context.Context, cannotStart func()) {
+	for _, dir := range k.dirs {
+		defer dir.Unlock()
+	}
+
 	write := task.Task{
 		Name: "write the files", ReportedBy: reportedAtReady, Log: k.log,
 		Message: "could not update the files: trying again", Wake: k.wake,
