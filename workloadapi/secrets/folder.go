@@ -59,6 +59,8 @@ type Folder struct {
 	deliveredEnds     map[string]Deadline // by name
 	deliveredReceipts map[string]string   // by name
 
+	unremoved map[string]error // by key: why a withdrawn file is still there
+
 	watches map[string]context.CancelFunc // by name; see WatchOutdated
 }
 
@@ -147,18 +149,36 @@ func (f *Folder) write() error {
 	withdrawErr := f.withdrawFiles(unheld)
 
 	if err := f.publish(values); err != nil {
-		return errors.Join(withdrawErr, err, f.withdrawFiles(f.endedKeys()))
+		ended := f.endedKeys()
+		for key := range values {
+			if f.unremoved[key] != nil { // its file still has the version that has ended
+				ended = append(ended, key)
+			}
+		}
+		slices.Sort(ended)
+		return errors.Join(withdrawErr, err, f.withdrawFiles(ended))
+	}
+	for key := range values {
+		delete(f.unremoved, key)
 	}
 	f.noteDelivery(values)
 	return withdrawErr
 }
 
-func (f *Folder) withdrawFiles(keys []string) error {
+func (f *Folder) withdrawFiles(keys []string) (err error) {
+	if f.unremoved == nil {
+		f.unremoved = map[string]error{}
+	}
 	for _, key := range keys {
 		delete(f.delivered, key)
+		f.unremoved[key] = f.directory().Withdraw(key)
+		err = errors.Join(err, f.unremoved[key])
 	}
-	return f.directory().Withdraw(keys...)
+	return err
 }
+
+// RemovalError returns why the last Sync could not remove the withdrawn file with this key, or nil.
+func (f *Folder) RemovalError(key string) error { return f.unremoved[key] }
 
 // Delivered returns the values that the program can rely on, by key. A new value counts once it has been written, and
 // a withdrawal counts even if its file could not be removed. The values must not be modified.

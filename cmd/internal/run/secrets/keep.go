@@ -163,10 +163,14 @@ func (s *Supply) noteChanges(ctx context.Context) (urgent map[*reaction]string) 
 }
 
 func (s *Supply) logChange(it secrets.Item, inEnv, held bool) {
+	unremoved := cmp.Or(s.folder.RemovalError(outputOf(it)), s.folder.RemovalError(it.Key))
 	switch {
 	case !held && inEnv:
 		s.log.Warn("a secret was withdrawn, but the program's environment still has it",
 			"variable", variableOf(it), "reason", s.env.Why(it.Name))
+	case !held && unremoved != nil:
+		s.log.Error("a secret was withdrawn, but its file could not be removed: trying again",
+			"variable", variableOf(it), "reason", cmp.Or(s.folder.Why(it.Name), errOutdatedEnded), "error", unremoved)
 	case !held:
 		s.log.Warn("a secret was withdrawn, and its file removed",
 			"variable", variableOf(it), "reason", cmp.Or(s.folder.Why(it.Name), errOutdatedEnded))

@@ -245,3 +245,39 @@ func TestProgramIsStoppedIfAnotherUserTakesThePath(t *testing.T) {
 		}
 	}
 }
+
+func TestFailedRemovalIsLoggedAsOneAndRetried(t *testing.T) {
+	withdrawals := map[string]func(s *Supply, path string){
+		"denied": func(s *Supply, _ string) { s.apply(secrets.State{Name: "a", Err: identity.ErrDenied}, true) },
+		"destroyed, and the next version cannot be written": func(s *Supply, path string) {
+			blockWrites(t, path)
+			s.apply(secrets.State{Name: "a", Secret: value("a", "two").Secret}, true)
+			s.folder.EndOutdated("a")
+		},
+	}
+	for name, withdraw := range withdrawals {
+		for blocked, want := range map[bool]string{false: "its file removed", true: "could not be removed"} {
+			s, path := inMemory(t)
+			var log strings.Builder
+			s.log = slog.New(slog.NewTextHandler(&log, nil))
+			if blocked { // not even root can unlink a directory that is not empty
+				if err := errors.Join(os.Remove(path), os.MkdirAll(path+"/in-the-way", 0o700)); err != nil {
+					t.Fatal(err)
+				}
+			}
+
+			withdraw(s, path)
+			s.syncFiles(t.Context())
+			s.react(t.Context())
+			if got := log.String(); !strings.Contains(got, want) || strings.Count(got, "was withdrawn") != 1 {
+				t.Errorf("%s: got the log %q, want %q", name, got, want)
+			}
+
+			_ = os.Remove(path + "/in-the-way")
+			s.syncFiles(t.Context())
+			if _, err := os.Lstat(path); !errors.Is(err, os.ErrNotExist) {
+				t.Errorf("%s: got %v after the next attempt, want no file", name, err)
+			}
+		}
+	}
+}
