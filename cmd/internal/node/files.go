@@ -49,7 +49,7 @@ is YAML, as in docs/consumers/files.md, or spiffe-helper's configuration file.`,
 			if c.Once = c.Once || once; c.Once {
 				defer time.AfterFunc(w.timeout, cancel).Stop()
 			}
-			log := cli.Logger(cmd.ErrOrStderr(), config.Log{Level: "info"})
+			log := cli.Logger(cmd.ErrOrStderr(), config.Log{Level: c.LogLevel})
 			return w.connect(ctx, func(client *workloadapi.Client) error {
 				return runfiles.Run(ctx, c, client, ownNotifier(log), log)
 			})

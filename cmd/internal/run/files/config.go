@@ -30,8 +30,9 @@ type Config struct {
 	Health   string   `yaml:"health"`
 	Folders  []folder `yaml:"folders"`
 
-	Once   bool          `yaml:"-"` // write the files, run no reload, and return
-	helper *helperHealth // set if the file is spiffe-helper's
+	Once     bool          `yaml:"-"` // write the files, run no reload, and return
+	LogLevel string        `yaml:"-"` // as in config.Log; empty: info
+	helper   *helperHealth // set if the file is spiffe-helper's
 }
 
 // folder is a set of files that change together.

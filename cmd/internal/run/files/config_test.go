@@ -81,6 +81,7 @@ func TestHelperFaults(t *testing.T) {
 		`pid_file_name = "a"`:                 "needs renew_signal",
 		`key_file_mode = 600`:                 "leading 0",
 		`daemon_mode = yes`:                   "true or false",
+		`log_level = "loud"`:                  "log_level must be",
 		`cmd = # none`:                        "value is missing",
 		`cmd = "\777"`:                        "malformed",
 		`cmd = "C:\Users"`:                    "backslash",
@@ -98,6 +99,15 @@ func TestHelperFaults(t *testing.T) {
 		if _, err := parseHelper([]byte(text)); err == nil || !strings.Contains(err.Error(), says) ||
 			strings.Contains(err.Error(), "secret") {
 			t.Errorf("%.40s: %v", text, err)
+		}
+	}
+}
+
+func TestHelperLogLevel(t *testing.T) {
+	for level, want := range map[string]string{"": "", "trace": "debug", "WARNING": "warn", "panic": "error"} {
+		c, err := parseHelper([]byte(`jwt_bundle_file_name = "a" log_level = "` + level + `"`))
+		if err != nil || c.LogLevel != want {
+			t.Errorf("log_level %q: got %+v and the error %v, want the level %q", level, c, err, want)
 		}
 	}
 }

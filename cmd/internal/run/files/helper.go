@@ -33,7 +33,7 @@ func parseHelper(data []byte) (*Config, error) {
 	}
 	f := &faults{}
 	s := settings{top, f}
-	c := &Config{Once: !s.flag("daemon_mode", true), helper: &helperHealth{}}
+	c := &Config{Once: !s.flag("daemon_mode", true), LogLevel: s.logLevel(), helper: &helperHealth{}}
 	c.Endpoint = cmp.Or(s.text("agent_address"), os.Getenv("SPIFFE_ENDPOINT_SOCKET"))
 	if c.Endpoint != "" && !strings.HasPrefix(c.Endpoint, "tcp://") {
 		path, _ := filepath.Abs(strings.TrimPrefix(c.Endpoint, "unix:"))
@@ -85,6 +85,22 @@ func parseHelper(data []byte) (*Config, error) {
 			"svid_key_file_name and svid_bundle_file_name")
 	}
 	return c, errors.Join(f.errs...)
+}
+
+// logLevel translates the levels of logrus, which has more than slog.
+func (s settings) logLevel() string {
+	switch level := strings.ToLower(s.text("log_level")); level {
+	case "", "debug", "info", "warn", "error":
+		return level
+	case "trace":
+		return "debug"
+	case "warning":
+		return "warn"
+	case "fatal", "panic":
+		return "error"
+	}
+	s.add("log_level must be trace, debug, info, warn, error, fatal or panic")
+	return ""
 }
 
 func (s settings) certificateFiles() []file {
