@@ -2,14 +2,17 @@ package admin
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"io"
 	"os"
+	"strings"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
 	"countersign.io/countersign/cmd/internal/admin/install"
+	"countersign.io/countersign/cmd/internal/admin/kubejoin"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/deploy"
 	"countersign.io/countersign/identity"
@@ -34,6 +37,7 @@ func uninstallCommand() *cobra.Command {
 func uninstallKube() *cobra.Command {
 	var o deploy.Options
 	var v valueFlags
+	var check bool
 	cmd := &cobra.Command{
 		Use: "kube", Short: "Print the Kubernetes manifests to delete in order to uninstall Countersign",
 		Args:        cobra.NoArgs,
@@ -42,12 +46,16 @@ func uninstallKube() *cobra.Command {
 the same values, except for the namespace and the CustomResourceDefinitions. The volumes that hold the CA's data are
 kept, and installing again reuses them.
 
-If you use the mesh, first turn it off in every namespace (docs/access/mesh-off.md). Otherwise its calls fail.
-Then delete the pods that have a csi.countersign.io volume, because they cannot terminate without the agent on their
-node. docs/install/kubernetes.md says how to find them, what to do if they are stuck, and how to remove the rest.`,
-		Example: `  countersign uninstall kube | kubectl delete --ignore-not-found -f -
+Run it with --check first, also if you uninstall with Helm. It then prints no manifests, but uses kubectl to find the
+namespaces, pods and resources that would hang or be cut off, and names the next step. It changes nothing. The exit code
+is 1 until nothing is left.`,
+		Example: `  countersign uninstall kube --check
+  countersign uninstall kube | kubectl delete --ignore-not-found -f -
   countersign uninstall kube -f values.yaml | kubectl delete --ignore-not-found -f -     # as it was installed`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if check {
+				return checkUninstall(cmd, o.Namespace)
+			}
 			var err error
 			if o.Values, err = v.read(cmd.InOrStdin()); err != nil {
 				return err
@@ -57,10 +65,8 @@ node. docs/install/kubernetes.md says how to find them, what to do if they are s
 				return err
 			}
 			if bytes.Contains(out, []byte("kind: CSIDriver")) {
-				fmt.Fprintln(cmd.ErrOrStderr(),
-					"note: if you use the mesh, turn it off first. Its pods, and others that have a volume of "+
-						"csi.countersign.io, cannot terminate once the agents are gone. "+
-						"If any are left, see \"Uninstall\" in docs/install/kubernetes.md")
+				fmt.Fprintln(cmd.ErrOrStderr(), "note: pods that have a volume of csi.countersign.io, such as those "+
+					"of the mesh, cannot terminate once the agents are gone. To find them first, add --check")
 			}
 			_, err = cmd.OutOrStdout().Write(out)
 			return err
@@ -68,7 +74,48 @@ node. docs/install/kubernetes.md says how to find them, what to do if they are s
 	}
 	v.add(cmd.Flags())
 	cmd.Flags().StringVarP(&o.Namespace, "namespace", "n", "countersign", "namespace of the members and agents")
+	cmd.Flags().BoolVar(&check, "check", false,
+		"list what still depends on Countersign in kubectl's current context, instead of printing manifests")
 	return cmd
+}
+
+// checkUninstall names only the first step that is left, because the order matters: the pods of the mesh lose their
+// volumes by leaving it, and until then their calls depend on the Intention resources.
+func checkUninstall(cmd *cobra.Command, namespace string) error {
+	cluster := kubejoin.Cluster{Namespace: namespace, Kubectl: kubectlFor(cmd)}
+	d, err := cluster.FindDependents(cmd.Context())
+	if err != nil {
+		return fmt.Errorf("cannot tell what depends on Countersign: %w", err)
+	}
+
+	out := cmd.OutOrStdout()
+	list := func(title string, names []string) {
+		if len(names) > 0 {
+			fmt.Fprintf(out, "%s:\n  %s\n", title, strings.Join(names, "\n  "))
+		}
+	}
+	list("Namespaces in the mesh, whose calls would fail", d.Namespaces)
+	list("Pods with a Countersign volume, which could not terminate", d.Pods)
+	list("Resources that could not be deleted afterwards", d.Resources)
+
+	var next string
+	switch {
+	case len(d.Namespaces) > 0:
+		next = "turn the mesh off, which keeps the applications running: " +
+			"docs/access/mesh-off.md#remove-the-mesh-completely"
+	case len(d.Pods) > 0:
+		next = "replace or delete these pods. If a workload's own manifest has the volume, remove it there. Pods " +
+			"that have only left the mesh come back without it"
+	case len(d.Resources) > 0:
+		next = "delete these resources while the members still run. That also deletes their records in Countersign, " +
+			"and the Secrets of any SecretSync. Run: `kubectl delete " + strings.Join(d.Kinds, ",") + " -A --all`"
+	default:
+		_, err := fmt.Fprint(out, "Nothing in this Kubernetes cluster depends on Countersign. To uninstall it and "+
+			"keep the CA's data, run \"helm uninstall\", or\nrepeat this command without --check, and pipe it into: "+
+			"kubectl delete --ignore-not-found -f -\n")
+		return err
+	}
+	return errors.New("it is too early to uninstall Countersign. First " + next)
 }
 
 // valueFlags holds values files, and single values that override them.

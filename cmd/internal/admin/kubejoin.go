@@ -35,15 +35,20 @@ func (b *bothSides) add(cmd *cobra.Command) {
 	f.StringVar(&b.membersNamespace, "members-namespace", "countersign", "with --members-in: the members' namespace")
 }
 
-// run connects to the members, and gives f the CA's pin and the registration of that name, which may be nil.
-func (b *bothSides) run(a *admin, cmd *cobra.Command, name string,
-	f func(ctx context.Context, conn *grpc.ClientConn, pin string, old *adminv1.KubeCluster) error) error {
-	b.cluster.Name, b.cluster.Context = name, cmp.Or(b.cluster.Context, name)
+// kubectlFor returns a kubectl whose login plugin can use the command's terminal.
+func kubectlFor(cmd *cobra.Command) func(context.Context, []byte, ...string) ([]byte, error) {
 	var terminal *os.File
 	if cli.IsTerminal(cmd.InOrStdin()) {
 		terminal, _ = cli.File(cmd.InOrStdin())
 	}
-	b.cluster.Kubectl = kubejoin.Kubectl(terminal, func(line string) { warn(cmd, line) })
+	return kubejoin.Kubectl(terminal, func(line string) { warn(cmd, line) })
+}
+
+// run connects to the members, and gives f the CA's pin and the registration of that name, which may be nil.
+func (b *bothSides) run(a *admin, cmd *cobra.Command, name string,
+	f func(ctx context.Context, conn *grpc.ClientConn, pin string, old *adminv1.KubeCluster) error) error {
+	b.cluster.Name, b.cluster.Context = name, cmp.Or(b.cluster.Context, name)
+	b.cluster.Kubectl = kubectlFor(cmd)
 	if b.membersIn != "" {
 		if t := &a.target; t.Context != "" || t.Socket != "" || len(t.Members) > 0 {
 			return fmt.Errorf("%w: --members-in cannot be combined with --context, --member or --socket",

@@ -71,7 +71,11 @@ func TestDeletedByThePipe(t *testing.T) {
 	m.Refuses("kubectl delete namespace countersign --dry-run=server", "uninstall kube")
 
 	// The documented way deletes the replaceable objects first, and the rest only on explicit request.
-	m.OK(documented(t, installGuide, "kubectl delete workloadidentities"))
+	const deleteResources = "kubectl delete workloadidentities.countersign.io -A --all"
+	check := documented(t, installGuide, "countersign uninstall kube --check")
+	m.Refuses(check, deleteResources)
+	m.OK(deleteResources)
+	m.OK(check)
 	m.OK(documented(t, installGuide, "countersign uninstall kube | kubectl delete"))
 	left := m.OK("kubectl get " +
 		"clusterroles,clusterrolebindings,csidrivers,validatingadmissionpolicies,validatingadmissionpolicybindings -o name | grep countersign; kubectl get all,cm,sa -n countersign -o name")

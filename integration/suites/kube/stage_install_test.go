@@ -56,9 +56,9 @@ func TestStageUninstall(t *testing.T) {
 	p.Account("web")
 	p.Follow("web", "web", "").Identity()
 	m := p.Terminal()
-	if out := m.OK(documented(t, installGuide,
-		"kubectl get pods -A -o custom-columns=")); !strings.Contains(out, p.NS) {
-		t.Errorf("the pod is not among those that have a volume:\n%s", out)
+	out, _, err := m.Run(documented(t, installGuide, "countersign uninstall kube --check"))
+	if err == nil || !strings.Contains(out, p.NS+"/web") {
+		t.Errorf("the check ends with %v, want a failure that names the pod:\n%s", err, out)
 	}
 	agent := agentPod(p)
 	m.OK(documented(t, installGuide, "countersign uninstall kube | kubectl delete"))

@@ -29,7 +29,7 @@ func TestStageIntention(t *testing.T) {
 	p, other := onStage(t), onStage(t)
 	withController(p)
 	m := p.Terminal()
-	t.Cleanup(func() { m.OK("timeout 1m " + documented(t, installGuide, "kubectl delete intentions")) })
+	t.Cleanup(func() { m.OK("timeout 1m kubectl delete intentions -A --all") })
 	here := strings.NewReplacer("shop", p.NS, "example.org", harness.KubeDomain,
 		"image: countersign-agent", "image: "+harness.AgentImage,
 		"image: api", "image: "+harness.AppImage+"\n      command: [/pod, greet, '127.0.0.1:8080']",

@@ -71,7 +71,7 @@ func (c *Cluster) PlanLeave(ctx context.Context, old *adminv1.KubeCluster) (Depa
 	if err != nil {
 		return d, err
 	}
-	if d.Pods, err = c.podsWithVolume(ctx, d); err != nil {
+	if d.Pods, err = c.podsWithVolume(ctx, enabled(d.values, "spire")); err != nil {
 		return d, fmt.Errorf("%w: %w", ErrPodsUnknown, err)
 	}
 	return d, nil
@@ -183,7 +183,7 @@ func (c *Cluster) Uninstall(ctx context.Context, d Departure, force bool) (left 
 }
 
 // podsWithVolume leaves out the pods of the chart, which Uninstall deletes before the agents.
-func (c *Cluster) podsWithVolume(ctx context.Context, d Departure) (pods []string, _ error) {
+func (c *Cluster) podsWithVolume(ctx context.Context, servesSPIRE bool) (pods []string, _ error) {
 	out, err := c.ask(ctx, "get", "pods", "--all-namespaces",
 		"--field-selector=status.phase!=Succeeded,status.phase!=Failed",
 		`--output=jsonpath={range .items[*]}{.metadata.namespace}/{.metadata.name} `+
@@ -194,7 +194,7 @@ func (c *Cluster) podsWithVolume(ctx context.Context, d Departure) (pods []strin
 		if len(words) < 3 || slices.Contains(own, words[1]) {
 			continue
 		}
-		forSPIRE := enabled(d.values, "spire") && slices.Contains(words[2:], "csi.spiffe.io")
+		forSPIRE := servesSPIRE && slices.Contains(words[2:], "csi.spiffe.io")
 		if forSPIRE || slices.Contains(words[2:], "csi.countersign.io") {
 			pods = append(pods, words[0])
 		}
@@ -204,7 +204,7 @@ func (c *Cluster) podsWithVolume(ctx context.Context, d Departure) (pods []strin
 
 // checkNoVolumes finds the pods that were created since PlanLeave.
 func (c *Cluster) checkNoVolumes(ctx context.Context, d Departure) error {
-	pods, err := c.podsWithVolume(ctx, d)
+	pods, err := c.podsWithVolume(ctx, enabled(d.values, "spire"))
 	if err != nil || len(pods) == 0 {
 		return err
 	}
