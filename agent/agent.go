@@ -143,6 +143,8 @@ type Agent struct {
 	record     uint64                          // the last AgentSVID.record_revision; likewise
 	attestedAt string                          // the member of the last attestation; likewise
 
+	rejectedToken string // the secret of a replacement token that is not worth another try; runLink owns it
+
 	compromised   distrust.List  // see compromised.go
 	configured    *trust.Bundles // Config.Bundle without those keys; nil if there were none at the start
 	newCompromise retry.Signal   // the list has grown

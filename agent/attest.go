@@ -114,6 +114,27 @@ func (a *Agent) attestByToken(ctx context.Context, members memberOrder, join *jo
 	return refused
 }
 
+// tokenPollInterval is how often a connected agent looks for a join token that replaces it.
+const tokenPollInterval = 5 * time.Second
+
+// useReplacementToken attests if the agent's join token was made to replace this very agent, and reports whether the
+// agent has a new SVID. Any other token waits for an eviction, because using it would leave two agents on record.
+func (a *Agent) useReplacementToken(ctx context.Context) bool {
+	token, err := a.cfg.Credential.(*joinToken).read()
+	mine := err == nil && token.Replaces == a.own.Load().ID.String()
+	if !mine || a.keyFile.Spent(token.Secret) || token.Secret == a.rejectedToken {
+		return false
+	}
+
+	if err = a.attest(ctx, link.ConnectTimeout(0)); err != nil && ctx.Err() == nil {
+		a.log.Warn("cannot join with the token that replaces this agent, so the agent keeps its identity", "error", err)
+		if !fault.Transient(err) {
+			a.rejectedToken = token.Secret
+		}
+	}
+	return err == nil
+}
+
 // canReattest reports whether the agent could be readmitted without an SVID and without an operator.
 func (a *Agent) canReattest() bool { return a.cfg.Credential.reusable() || a.keyFile.ID() != "" }
 

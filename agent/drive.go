@@ -176,6 +176,10 @@ func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
 	a.cache.ReplaceDistrusted(a.bundles.Load(), a.clock.Now(), turnPatience)
 	timer := time.NewTimer(a.untilRenewal())
 	defer timer.Stop()
+	var tokenPoll <-chan time.Time
+	if _, join := a.cfg.Credential.(*joinToken); join {
+		tokenPoll = time.Tick(tokenPollInterval)
+	}
 	covered := s.ConnectedAs // the SVID with which the connection ends
 	for moves := 0; ; {
 		select {
@@ -197,6 +201,10 @@ func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
 			s, covered = next, next.ConnectedAs
 			timer.Reset(a.untilRenewal())
 			continue
+		case <-tokenPoll:
+			if !a.useReplacementToken(ctx) {
+				continue
+			}
 		case <-timer.C:
 		case <-a.ownSooner:
 		}

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -248,6 +249,31 @@ func TestTakesNewToken(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A connected agent leaves a new token alone, unless the token was made to replace it.
+func TestUsesOnlyItsOwnReplacementToken(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.memoryMember("a")
+		cfg, first := c.keeping(t)
+		var token atomic.Pointer[node.Token]
+		token.Store(&first)
+		cfg.Credential = JoinTokens(func() (node.Token, error) { return *token.Load(), nil })
+		a := run(t, cfg)
+		old := idOf(t, a)
+
+		for _, replaces := range []string{"", old + "-other", old} {
+			secret, _ := node.NewSecret()
+			token.Store(&node.Token{Secret: secret, Pin: c.ca.Pin(), Addresses: cfg.Servers, Replaces: replaces})
+			time.Sleep(2 * tokenPollInterval)
+			synctest.Wait()
+			if got := idOf(t, a); (got != old) != (replaces == old) {
+				t.Errorf("with a token that replaces %q, the agent %s is now %s", replaces, old, got)
+			}
+		}
+	})
 }
 
 // TestKeyGetsOnRecordByRenewal is an agent that was admitted while members knew nothing of lasting keys.

@@ -139,8 +139,8 @@ type Cluster struct {
 	// how long an agent may be absent before its record is deleted and it must attest again, at least 14d, or never.
 	// A ban stays for ever. It must be the same on every member
 	ForgetAgentsAfter time.Duration `yaml:"forget_agents_after"`
-	// keep the cluster's level after an upgrade until countersign cluster finish-upgrade, so that members can be rolled
-	// back. One member with it is enough. $COUNTERSIGN_HOLD_LEVEL=true also turns it on
+	// keep the feature level after an upgrade until countersign cluster finish-upgrade, instead of for seven days. One
+	// member with it is enough. $COUNTERSIGN_HOLD_LEVEL=true also turns it on
 	HoldLevel bool `yaml:"hold_level"`
 }
 

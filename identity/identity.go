@@ -248,6 +248,9 @@ type JoinToken struct {
 	Name      string            `json:"name,omitempty"`
 	Labels    map[string]string `json:"labels,omitempty"`
 	RevokedAt time.Time         `json:"revoked_at,omitzero"`
+
+	// Replaces is the ID of the agent that is evicted when the token is used. It needs level 11.
+	Replaces string `json:"replaces,omitempty"`
 }
 
 // What a join token admits.

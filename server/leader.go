@@ -41,7 +41,7 @@ func (s *Server) RunLeader(ctx context.Context) error {
 		s.partners.RunLeader,
 		s.migration.RunLeader,
 		s.sites.RunLeader,
-		s.leadHome,
+		s.home.RunLeader,
 		s.kubeJoin.RunLeader,
 		s.census.RunLeader,
 		s.clock.RunLeader,
@@ -62,15 +62,6 @@ func (s *Server) every(interval time.Duration, step func(context.Context) error,
 			Backoff: retry.Backoff{Min: interval, Max: interval},
 		}.Every(ctx, interval, step)
 	}
-}
-
-// leadHome first tries to raise the feature level. After the restore of an older release's backup, the members would
-// otherwise register their Kubernetes cluster just before it can exclude the earlier entries.
-func (s *Server) leadHome(ctx context.Context) {
-	if s.cfg.Home.API != nil {
-		_ = s.membership.RaiseLevel(ctx) // its own task tries again, and reports a failure
-	}
-	s.home.RunLeader(ctx)
 }
 
 func (s *Server) makeAuthorities(ctx context.Context) {

@@ -92,6 +92,10 @@ func (s *Server) newTrials() trials {
 		})
 	addTrial(t, adminv1.Admin_CreateToken_FullMethodName, s.adminAPI.CreateToken,
 		func(r *adminv1.CreateTokenRequest) string {
+			if r.Replace != "" {
+				return "a join token would be created to replace " + r.Replace + ". A dead member would be removed " +
+					"at once, and an agent would be evicted when the token is used"
+			}
 			return "a join token would be created for one " + r.Purpose
 		})
 	addTrial(t, adminv1.JoinTokens_RevokeJoinToken_FullMethodName,

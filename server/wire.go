@@ -209,6 +209,9 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, Pods: c.Pods, Access: s.access,
 		Clock: s.clock, Push: s.push, Partners: s.partners, Planner: s.planner, Writes: writes, Joined: s.kubeJoin,
 		Gather: s.aggregate, BackupKey: c.BackupKey,
+		PlanRemoval: func(ctx context.Context, member string) (func() error, error) {
+			return s.membership.PlanRemovalOfDead(ctx, member)
+		},
 		Health: demand(m, adminapi.Health{
 			Ready: s.Ready, Degraded: s.Degraded, Checks: s.checks,
 			Census: func(ctx context.Context) presence.Result {

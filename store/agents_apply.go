@@ -66,7 +66,7 @@ func levelOfAgent(a *identity.Agent) uint32 {
 }
 
 // admitAgent spends the token and records the agent, or does neither. A refused agent therefore wastes no token, and a
-// token admits only one agent.
+// token admits only one agent. The same step evicts the agent that the token replaces.
 func (a *applier) admitAgent(d *admitAgentData) (any, error) {
 	j, err := a.spendToken(d.Hash, identity.JoinAgent)
 	if err != nil {
@@ -83,11 +83,32 @@ func (a *applier) admitAgent(d *admitAgentData) (any, error) {
 	if err := errors.Join(storable(j), storable(r)); err != nil {
 		return nil, err
 	}
+	if err := a.evictReplaced(j); err != nil {
+		return nil, err
+	}
 	if err := errors.Join(tokenTable.put(a, j), agentTable.put(a, r)); err != nil {
 		return nil, err
 	}
 	a.changed(change{agent: r})
 	return r, nil
+}
+
+// evictReplaced evicts the agent that a token replaces, unless that agent is gone. A ban that came after the token's
+// creation wins, because the token was meant for a machine that was still trusted.
+func (a *applier) evictReplaced(j *identity.JoinToken) error {
+	if j.Replaces == "" {
+		return nil
+	}
+	old, err := agentTable.get(a.state, j.Replaces)
+	if err != nil || old == nil {
+		return err
+	}
+	if old.Banned {
+		return fmt.Errorf("%w: join token %s replaces agent %s, which has since been banned",
+			identity.ErrDenied, j.ID, old.ID)
+	}
+	_, err = a.evictAgent(&evictAgentData{Key: old.ID})
+	return err
 }
 
 func (a *applier) agentRecord(id string) (*identity.Agent, error) {

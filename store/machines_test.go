@@ -122,3 +122,17 @@ func TestRevokeJoinToken(t *testing.T) {
 		t.Errorf("after the sweep: %v, %v", page, err)
 	}
 }
+
+// A member of 0.11.0 would ignore the field, and keep the old agent.
+func TestReplacingTokenNeedsLevel11(t *testing.T) {
+	s := storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), 10)
+	token := identity.JoinToken{
+		ID: "t", Hash: make([]byte, 32), Purpose: identity.JoinAgent, ExpiresAt: time.Now().Add(time.Hour),
+		Replaces: "spiffe://example.org/countersign/agent/join/old",
+	}
+	if err := s.CreateJoinToken(t.Context(), token); !errors.Is(err, identity.ErrPrecondition) {
+		t.Errorf("at level 10: %v, want a refusal", err)
+	}
+	s.Must(s.SetLevel(t.Context(), 11))
+	s.Must(s.CreateJoinToken(t.Context(), token))
+}

@@ -64,9 +64,18 @@ func (s *Store) JoinTokens(after string, limit int) (page []identity.JoinToken, 
 // isOpen reports whether a token is neither used nor revoked.
 func isOpen(j *identity.JoinToken) bool { return j.UsedAt.IsZero() && j.RevokedAt.IsZero() }
 
-const tokenFeature = "a join token with a name or labels"
+// featureOfToken names what needs levelOfToken.
+func featureOfToken(j *identity.JoinToken) string {
+	if j.Replaces != "" {
+		return "a join token that replaces an agent"
+	}
+	return "a join token with a name or labels"
+}
 
 func levelOfToken(j *identity.JoinToken) uint32 {
+	if j.Replaces != "" {
+		return level11
+	}
 	if j.Name != "" || len(j.Labels) > 0 || !j.RevokedAt.IsZero() {
 		return level4
 	}
@@ -95,7 +104,7 @@ func (w *Writer) CreateJoinToken(ctx context.Context, t identity.JoinToken) erro
 	if err := checkNewToken(&t); err != nil {
 		return err
 	}
-	if err := w.needLevel(levelOfToken(&t), tokenFeature); err != nil {
+	if err := w.needLevel(levelOfToken(&t), featureOfToken(&t)); err != nil {
 		return err
 	}
 	return w.do(ctx, createJoinToken, time.Time{}, t)
@@ -148,7 +157,7 @@ func (a *applier) createJoinToken(j *identity.JoinToken) (any, error) {
 	if err := checkToken(j); err != nil {
 		return nil, err
 	}
-	if err := needLevel(a.level, levelOfToken(j), tokenFeature); err != nil {
+	if err := needLevel(a.level, levelOfToken(j), featureOfToken(j)); err != nil {
 		return nil, err
 	}
 	if tokenTable.has(a.state, string(j.Hash)) || a.tx.Bucket([]byte(bucketTokenIDs)).Get([]byte(j.ID)) != nil {

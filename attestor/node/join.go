@@ -77,6 +77,9 @@ type Token struct {
 	// BackupKey is the fingerprint of the cluster's backup key, if it has one. Only a member's token has it, from
 	// feature level 10 on, because earlier releases reject a token with a field that they do not know.
 	BackupKey string
+	// Replaces is the ID of the agent that the token replaces, from feature level 11 on. If that agent is running, it
+	// uses the token at once. The members go by their own record of the token.
+	Replaces string
 	// TrustDomain saves the admin of a new member from repeating it. Only a member's token has it, from feature level
 	// 11 on.
 	TrustDomain string
@@ -89,6 +92,7 @@ type tokenJSON struct {
 	Secret    string   `json:"secret"`
 	Purpose   string   `json:"purpose"`
 	BackupKey string   `json:"backup_key,omitempty"`
+	Replaces  string   `json:"replaces,omitempty"`
 
 	TrustDomain string `json:"trust_domain,omitempty"`
 }

@@ -62,7 +62,7 @@ members:
   image: ""
   # more of server.yaml (docs/reference/settings.md), over what the chart sets, such as {x509_ttl: 30m}
   config: {}
-  # keep the cluster's level after an upgrade until countersign cluster finish-upgrade, so that helm rollback works
+  # keep the feature level after an upgrade until countersign cluster finish-upgrade, instead of for seven days
   holdLevel: false
   # ID of pods that no entry matches: a path template, or none; empty: /ns/{k8s:ns}/sa/{k8s:sa}, but none with spire.enabled.
   # A template counts only when the members first register the cluster

@@ -176,21 +176,15 @@
                 fail_msg: >-
                   {{ inventory_hostname }} is a member, but has no data. Check that its disk is mounted.
                   If the data is lost, add -e rejoin={{ inventory_hostname }}
-            - name: Check that only one member has this name or address
-              assert:
-                that: old_names | length < 2
-                fail_msg: The inventory does not match "countersign cluster members". Remove the lost member by hand.
             - name: Make a former first member join, and keep its settings
               shell: >-
                 if grep -q ^advertise server.yaml && ! grep -q ^join_token_file server.yaml;
                 then sed -i '/^advertise/a join_token_file: /etc/countersign/server.token' server.yaml; fi
               args: {chdir: /etc/countersign}
-            - name: Remove the member that has lost its data
-              command: countersign cluster remove {{ old_names | first | quote }}
-              delegate_to: "{{ ca }}"
-              when: old_names | length > 0
-            - name: Create a member's token
-              command: countersign token create --server --name {{ inventory_hostname }} --ttl {{ token_ttl }}
+            - name: Create a member's token, which removes the member that has lost its data
+              command: >-
+                countersign token create --server --name {{ inventory_hostname }} --ttl {{ token_ttl }}
+                {{ '--replace ' ~ inventory_hostname if old_names else '' }}
               delegate_to: "{{ ca }}"
               register: token
               no_log: true
@@ -314,7 +308,9 @@
         - name: Check that no agent of this name is banned
           assert: {that: true not in banned, fail_msg: An agent of this name is banned. Join the machine by hand.}
         - name: Create an agent's token
-          command: countersign token create --agent --name {{ inventory_hostname }} --label {{ label }} --ttl {{ token_ttl }}
+          command: >-
+            countersign token create --agent --name {{ inventory_hostname }} --label {{ label }} --ttl {{ token_ttl }}
+            {{ '--replace ' ~ inventory_hostname if agents else '' }}
           delegate_to: "{{ ca }}"
           register: token
           no_log: true

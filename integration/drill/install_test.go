@@ -106,8 +106,13 @@ func (d *drill) startMember(m *machine) {
 }
 
 func (d *drill) addMember(name string, existing *machine) {
-	m := d.bootWithPackage(name)
 	existing.follow("install/linux: token create --server")
+	d.joinMember(name, existing)
+}
+
+// joinMember uses the token that the existing member has written.
+func (d *drill) joinMember(name string, existing *machine) {
+	m := d.bootWithPackage(name)
 	m.writePrivate("/tmp/join", existing.read("/tmp/join"), "root")
 	m.run(d.initCommand("init join", "ca-2", name))
 	d.configureMember(m)

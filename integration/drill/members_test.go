@@ -38,17 +38,13 @@ func (d *drill) upgrade() {
 	last, levelBefore := d.manual, d.levels().Level
 	d.manual = d.target
 	d.saveBackup(d.member())
-	for _, m := range d.members() {
-		m.write(dropIns+"/hold.conf", d.manual.block("operate/upgrade: Environment=COUNTERSIGN_HOLD_LEVEL"))
-		m.run("systemctl daemon-reload")
-	}
-	// The site has one member, whose level is not held, so it goes only forward.
+	// The site is left out, and goes only forward.
 	nodes := []*machine{d.machines["web-1"], d.machines["api-1"]}
 	d.installOn(d.target, slices.Concat(d.shuffled(), nodes))
 	status, now := d.member().follow("operate/cluster: countersign cluster status"), d.levels()
 	newLevel := slices.ContainsFunc(now.Members, func(m harness.ClusterMember) bool { return m.Level > levelBefore })
-	if now.Level != levelBefore || strings.Contains(status, "held by") != newLevel {
-		d.fault("want level %d, shown as held only if the members know a higher one:\n%s", levelBefore, status)
+	if now.Level != levelBefore || strings.Contains(status, "Rollback possible until") != newLevel {
+		d.fault("want level %d, shown as due to rise only if the members know a higher one:\n%s", levelBefore, status)
 	}
 	d.changeSecret()
 	d.installOn(last, slices.Concat(nodes, d.shuffled()))
@@ -96,8 +92,8 @@ func (d *drill) replaceMember() {
 	m := d.member()
 	d.await("the others have a leader", m.succeeds("countersign entry list"))
 	d.checkReports(dead.name)
-	m.follow("operate/cluster: cluster remove", "ca-3", dead.name)
-	d.addMember(dead.name, m)
+	m.run("countersign token create --server --write join --replace " + dead.name)
+	d.joinMember(dead.name, m)
 }
 
 // moveMember copies a member's files to a machine with another address.

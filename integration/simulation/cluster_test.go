@@ -340,7 +340,7 @@ func (c *cluster) joinLost() error {
 	return c.checkHealthy()
 }
 
-// commonLevel returns the level that the cluster rises to without its lost members.
+// commonLevel returns the level that the cluster can rise to without its lost members.
 func (c *cluster) commonLevel() uint32 {
 	level := uint32(store.Level)
 	for _, h := range c.members {

@@ -79,7 +79,9 @@ func declarationOf(method string) declaration {
 
 	case adminv1.Admin_CreateToken_FullMethodName:
 		return declare(func(r *adminv1.CreateTokenRequest) touched {
-			return touched{member: r.GetPurpose() != identity.JoinAgent}
+			// The handler asks again once it knows whether a replaced name is a member's.
+			undecided := r.GetPurpose() == "" && r.GetReplace() != ""
+			return touched{member: r.GetPurpose() != identity.JoinAgent && !undecided}
 		})
 	case adminv1.Admin_EvictAgent_FullMethodName, adminv1.Preview_EvictAgent_FullMethodName:
 		return declare(evicts)

@@ -217,7 +217,10 @@ func (m *member) info() []byte {
 	if err := m.ready(); err != nil {
 		i.Issuing, i.NotIssuingBecause = false, err.Error()
 	}
-	i.Key, i.HoldsLevelSince = m.data.MemberKey.Public, m.holdsLevelSince
+	i.Key, i.UpgradedAt = m.data.MemberKey.Public, m.upgradedAt
+	if m.c.Cluster.HoldLevel {
+		i.HoldsLevelSince = m.upgradedAt
+	}
 	if !m.store.Behind() {
 		i.Keys = map[string][]byte{}
 		for _, x := range m.store.Members() {

@@ -111,7 +111,7 @@ type member struct {
 	dialer           resolve.Dialer // to other members
 	compromised      distrust.List
 	savedRevocations *revocation.Set // guarded by savingKnown
-	holdsLevelSince  time.Time       // set before raft starts
+	upgradedAt       time.Time       // set before raft starts
 	backedUp         atomic.Uint64   // see noteBackup
 	notingBackup     sync.Mutex
 	firstKeyFile     string // see sealkey.FirstBackupKey; set before raft starts

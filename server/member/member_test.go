@@ -89,12 +89,6 @@ func startMember(t *testing.T, c *config.Server, edits ...func(*member)) (m *mem
 	case <-time.After(time.Minute):
 		t.Fatal("the member is not ready")
 	}
-	for deadline := time.Now().Add(time.Minute); !c.Cluster.HoldLevel && m.store.Level() < store.Level; {
-		if time.Now().After(deadline) {
-			t.Fatalf("the cluster stays at level %d", m.store.Level())
-		}
-		time.Sleep(5 * time.Millisecond)
-	}
 	return m, m.store.Writer(m.node), stop
 }
 

@@ -1,7 +1,6 @@
 package member
 
 import (
-	"fmt"
 	"os"
 	"path/filepath"
 	"testing"
@@ -12,6 +11,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/featurelevel"
 )
@@ -47,26 +47,45 @@ func TestEverySampleIsServedFromTheOldestLevel(t *testing.T) {
 	t.Parallel()
 	for release, prepare := range releasedSamples() {
 		for _, from := range []string{"directory", "backup"} {
-			for _, hold := range []bool{false, true} {
-				t.Run(fmt.Sprintf("%s/%s/hold=%t", release, from, hold), func(t *testing.T) {
-					t.Parallel()
-					c, file, asOf := prepare(t)
-					c.Cluster.HoldLevel = hold
-					if from == "backup" {
-						restoreSample(t, c, file, asOf)
-					}
-					m, _, _ := startMember(t, c, asOf)
-					want := uint32(store.Level)
-					if hold {
-						want = featurelevel.Oldest
-					}
-					if got := m.store.Level(); got != want {
-						t.Errorf("the member is ready at level %d, want %d", got, want)
-					}
-					m.wantWorkingRevocations(t)
-				})
-			}
+			t.Run(release+"/"+from, func(t *testing.T) {
+				t.Parallel()
+				c, file, asOf := prepare(t)
+				if from == "backup" {
+					restoreSample(t, c, file, asOf)
+				}
+				m, _, _ := startMember(t, c, asOf)
+				if got := m.store.Level(); got != featurelevel.Oldest {
+					t.Errorf("the member is ready at level %d, want %d", got, featurelevel.Oldest)
+				}
+				m.wantWorkingRevocations(t)
+			})
 		}
+	}
+}
+
+// The time of an upgrade outlasts restarts, but not a start of the previous release, which deletes the file.
+func TestMemberRemembersItsUpgrade(t *testing.T) {
+	t.Parallel()
+	c := testConfig(t, "")
+	upgradedAt := func() time.Time {
+		m, _, stop := startMember(t, c)
+		defer stop()
+		info, err := peers.ParseMemberInfo(m.info())
+		if err != nil || info.UpgradedAt.IsZero() || !info.HoldsLevelSince.IsZero() {
+			t.Fatalf("the member reports %+v (%v), want the time of its upgrade, and no hold", info, err)
+		}
+		return info.UpgradedAt
+	}
+
+	first := upgradedAt()
+	if got := upgradedAt(); !got.Equal(first) {
+		t.Errorf("after a restart, the member was upgraded at %v, want %v", got, first)
+	}
+	if err := os.Remove(filepath.Join(c.DataDir, "hold.json")); err != nil {
+		t.Fatal(err)
+	}
+	if got := upgradedAt(); !got.After(first) {
+		t.Errorf("after a rollback, the member was upgraded at %v, want a time after %v", got, first)
 	}
 }
 

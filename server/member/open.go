@@ -167,11 +167,11 @@ func (m *member) replicate(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	m.holdsLevelSince, err = datadir.HoldSince(m.data.File("hold.json"), c.Cluster.HoldLevel,
+	m.upgradedAt, err = datadir.UpgradedAt(m.data.File("hold.json"),
 		datadir.HoldProgram{Release: m.version, Level: m.highestLevel}, m.hooks.now().UTC())
 	if err != nil {
-		m.log.Warn("cannot record when cluster.hold_level took effect; the reminder to finish the upgrade may come "+
-			"at the wrong time", "error", err)
+		m.log.Warn("cannot record when this member was upgraded; the feature level may rise later than planned",
+			"error", err)
 	}
 	err = m.openRaft(raft.Config{
 		Dial: m.dial, Info: m.info,

@@ -95,7 +95,7 @@ func (m *member) wantContinuedAuditLog(t *testing.T, stop func(), sampleRecords 
 func TestFifthReleaseHold(t *testing.T) {
 	c, _, _ := zippedMember(t, release5Sample, release5Time())
 	sameProgram := datadir.HoldProgram{Release: "0.5.0-dev", Level: 6}
-	since, err := datadir.HoldSince(filepath.Join(c.DataDir, "hold.json"), true, sameProgram, release5Time())
+	since, err := datadir.UpgradedAt(filepath.Join(c.DataDir, "hold.json"), sameProgram, release5Time())
 	if err != nil || !since.Before(release5Time()) {
 		t.Errorf("the level is held since %v (%v), want the sample's time, before %v", since, err, release5Time())
 	}

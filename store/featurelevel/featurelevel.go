@@ -49,3 +49,20 @@ const (
 	// ScopeAlternatives lets a scope list several sets of selectors.
 	ScopeAlternatives = 11
 )
+
+// FixesAbove describes the faults that stay in a cluster until it has left this level, for countersign check. A new
+// feature needs no row, because whoever tries it is told which level it needs.
+func FixesAbove(level uint32) (waiting []string) {
+	for _, fix := range []struct {
+		level uint32
+		text  string
+	}{
+		{UnknownNames, "agents keep serving while their machine's user directory is down"},
+		{DatabaseIdentity, "members check the SPIFFE ID of a database's server"},
+	} {
+		if fix.level > level {
+			waiting = append(waiting, fix.text)
+		}
+	}
+	return waiting
+}

@@ -35,6 +35,7 @@ type ClusterStatusResponse struct {
 	FailureTolerance uint32                          `protobuf:"varint,4,opt,name=failure_tolerance,json=failureTolerance,proto3" json:"failure_tolerance,omitempty"` // how many voters may fail and a leader is still elected
 	Members          []*ClusterStatusResponse_Member `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"`
 	Healthy          bool                            `protobuf:"varint,6,opt,name=healthy,proto3" json:"healthy,omitempty"`
+	LevelRisesAt     *timestamppb.Timestamp          `protobuf:"bytes,7,opt,name=level_rises_at,json=levelRisesAt,proto3" json:"level_rises_at,omitempty"` // unset unless all members know a higher level, and none holds it
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -109,6 +110,13 @@ func (x *ClusterStatusResponse) GetHealthy() bool {
 		return x.Healthy
 	}
 	return false
+}
+
+func (x *ClusterStatusResponse) GetLevelRisesAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LevelRisesAt
+	}
+	return nil
 }
 
 type ListAuthoritiesResponse struct {
@@ -706,13 +714,17 @@ func (x *ListRequest) GetStatus() bool {
 }
 
 type CreateTokenRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Purpose       string                 `protobuf:"bytes,1,opt,name=purpose,proto3" json:"purpose,omitempty"`                            // agent or server
-	Ttl           *durationpb.Duration   `protobuf:"bytes,2,opt,name=ttl,proto3" json:"ttl,omitempty"`                                    // 0: 10 minutes; at the most 24 hours
-	KubeCluster   string                 `protobuf:"bytes,3,opt,name=kube_cluster,json=kubeCluster,proto3" json:"kube_cluster,omitempty"` // for an agent: the Kubernetes node that the operator vouches it runs on
-	KubeNode      string                 `protobuf:"bytes,4,opt,name=kube_node,json=kubeNode,proto3" json:"kube_node,omitempty"`
-	Name          string                 `protobuf:"bytes,5,opt,name=name,proto3" json:"name,omitempty"`                                                                               // for listings; an agent gets it too
-	Labels        map[string]string      `protobuf:"bytes,6,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // for an agent: each becomes its selector agent:label:KEY:VALUE
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Purpose     string                 `protobuf:"bytes,1,opt,name=purpose,proto3" json:"purpose,omitempty"`                            // agent or server
+	Ttl         *durationpb.Duration   `protobuf:"bytes,2,opt,name=ttl,proto3" json:"ttl,omitempty"`                                    // 0: 10 minutes; at the most 24 hours
+	KubeCluster string                 `protobuf:"bytes,3,opt,name=kube_cluster,json=kubeCluster,proto3" json:"kube_cluster,omitempty"` // for an agent: the Kubernetes node that the operator vouches it runs on
+	KubeNode    string                 `protobuf:"bytes,4,opt,name=kube_node,json=kubeNode,proto3" json:"kube_node,omitempty"`
+	Name        string                 `protobuf:"bytes,5,opt,name=name,proto3" json:"name,omitempty"`                                                                               // for listings; an agent gets it too
+	Labels      map[string]string      `protobuf:"bytes,6,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // for an agent: each becomes its selector agent:label:KEY:VALUE
+	// The member or agent in whose place the token's holder joins. A member is removed at once, and must not answer. An
+	// agent is evicted when the token is used, and its name, labels and node are the defaults of the fields above. The
+	// purpose may be empty if only a member, or only an agent, has this name.
+	Replace       string `protobuf:"bytes,7,opt,name=replace,proto3" json:"replace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -789,12 +801,20 @@ func (x *CreateTokenRequest) GetLabels() map[string]string {
 	return nil
 }
 
+func (x *CreateTokenRequest) GetReplace() string {
+	if x != nil {
+		return x.Replace
+	}
+	return ""
+}
+
 type CreateTokenResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Token         string                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"` // addresses, CA pin and one-time secret
 	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	Id            string                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
-	Notes         []string               `protobuf:"bytes,4,rep,name=notes,proto3" json:"notes,omitempty"` // about the agents that already have the name
+	Notes         []string               `protobuf:"bytes,4,rep,name=notes,proto3" json:"notes,omitempty"`     // about what it replaces, or the agents that already have the name
+	Purpose       string                 `protobuf:"bytes,5,opt,name=purpose,proto3" json:"purpose,omitempty"` // empty from a member of 0.11.0, which ignores replace
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -855,6 +875,13 @@ func (x *CreateTokenResponse) GetNotes() []string {
 		return x.Notes
 	}
 	return nil
+}
+
+func (x *CreateTokenResponse) GetPurpose() string {
+	if x != nil {
+		return x.Purpose
+	}
+	return ""
 }
 
 type KubeCluster struct {
@@ -2421,14 +2448,15 @@ var File_api_admin_v1_admin_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\n" +
-	"\x18api/admin/v1/admin.proto\x12\x14countersign.admin.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eapi/workload/v1/workload.proto\"\xb3\x06\n" +
+	"\x18api/admin/v1/admin.proto\x12\x14countersign.admin.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eapi/workload/v1/workload.proto\"\xf5\x06\n" +
 	"\x15ClusterStatusResponse\x12!\n" +
 	"\ftrust_domain\x18\x01 \x01(\tR\vtrustDomain\x12\x1b\n" +
 	"\tleader_id\x18\x02 \x01(\tR\bleaderId\x12\x14\n" +
 	"\x05level\x18\x03 \x01(\rR\x05level\x12+\n" +
 	"\x11failure_tolerance\x18\x04 \x01(\rR\x10failureTolerance\x12L\n" +
 	"\amembers\x18\x05 \x03(\v22.countersign.admin.v1.ClusterStatusResponse.MemberR\amembers\x12\x18\n" +
-	"\ahealthy\x18\x06 \x01(\bR\ahealthy\x1a\xae\x04\n" +
+	"\ahealthy\x18\x06 \x01(\bR\ahealthy\x12@\n" +
+	"\x0elevel_rises_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\flevelRisesAt\x1a\xae\x04\n" +
 	"\x06Member\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x14\n" +
@@ -2520,23 +2548,25 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\x12\x16\n" +
-	"\x06status\x18\x03 \x01(\bR\x06status\"\xb8\x02\n" +
+	"\x06status\x18\x03 \x01(\bR\x06status\"\xd2\x02\n" +
 	"\x12CreateTokenRequest\x12\x18\n" +
 	"\apurpose\x18\x01 \x01(\tR\apurpose\x12+\n" +
 	"\x03ttl\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12!\n" +
 	"\fkube_cluster\x18\x03 \x01(\tR\vkubeCluster\x12\x1b\n" +
 	"\tkube_node\x18\x04 \x01(\tR\bkubeNode\x12\x12\n" +
 	"\x04name\x18\x05 \x01(\tR\x04name\x12L\n" +
-	"\x06labels\x18\x06 \x03(\v24.countersign.admin.v1.CreateTokenRequest.LabelsEntryR\x06labels\x1a9\n" +
+	"\x06labels\x18\x06 \x03(\v24.countersign.admin.v1.CreateTokenRequest.LabelsEntryR\x06labels\x12\x18\n" +
+	"\areplace\x18\a \x01(\tR\areplace\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x8c\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa6\x01\n" +
 	"\x13CreateTokenResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x129\n" +
 	"\n" +
 	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\tR\x02id\x12\x14\n" +
-	"\x05notes\x18\x04 \x03(\tR\x05notes\"\x88\x06\n" +
+	"\x05notes\x18\x04 \x03(\tR\x05notes\x12\x18\n" +
+	"\apurpose\x18\x05 \x01(\tR\apurpose\"\x88\x06\n" +
 	"\vKubeCluster\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06issuer\x18\x02 \x01(\tR\x06issuer\x12\x1a\n" +
@@ -2747,91 +2777,92 @@ var file_api_admin_v1_admin_proto_goTypes = []any{
 }
 var file_api_admin_v1_admin_proto_depIdxs = []int32{
 	22, // 0: countersign.admin.v1.ClusterStatusResponse.members:type_name -> countersign.admin.v1.ClusterStatusResponse.Member
-	23, // 1: countersign.admin.v1.ListAuthoritiesResponse.authorities:type_name -> countersign.admin.v1.ListAuthoritiesResponse.Authority
-	24, // 2: countersign.admin.v1.SealStatusResponse.terms:type_name -> countersign.admin.v1.SealStatusResponse.Term
-	25, // 3: countersign.admin.v1.SealStatusResponse.members:type_name -> countersign.admin.v1.SealStatusResponse.Member
-	29, // 4: countersign.admin.v1.AuditQuery.since:type_name -> google.protobuf.Timestamp
-	29, // 5: countersign.admin.v1.AuditQuery.until:type_name -> google.protobuf.Timestamp
-	26, // 6: countersign.admin.v1.AuditRecords.node_names:type_name -> countersign.admin.v1.AuditRecords.NodeNamesEntry
-	29, // 7: countersign.admin.v1.AuditRecords.reached:type_name -> google.protobuf.Timestamp
-	30, // 8: countersign.admin.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
-	27, // 9: countersign.admin.v1.CreateTokenRequest.labels:type_name -> countersign.admin.v1.CreateTokenRequest.LabelsEntry
-	29, // 10: countersign.admin.v1.CreateTokenResponse.expires_at:type_name -> google.protobuf.Timestamp
-	29, // 11: countersign.admin.v1.KubeCluster.token_expires_at:type_name -> google.protobuf.Timestamp
-	13, // 12: countersign.admin.v1.ListKubeClustersResponse.kube_clusters:type_name -> countersign.admin.v1.KubeCluster
-	15, // 13: countersign.admin.v1.ListKubeClustersResponse.statuses:type_name -> countersign.admin.v1.KubeClusterStatus
-	30, // 14: countersign.admin.v1.Entry.x509_ttl:type_name -> google.protobuf.Duration
-	30, // 15: countersign.admin.v1.Entry.jwt_ttl:type_name -> google.protobuf.Duration
-	29, // 16: countersign.admin.v1.Entry.expires_at:type_name -> google.protobuf.Timestamp
-	29, // 17: countersign.admin.v1.Entry.created_at:type_name -> google.protobuf.Timestamp
-	16, // 18: countersign.admin.v1.ListEntriesResponse.entries:type_name -> countersign.admin.v1.Entry
-	29, // 19: countersign.admin.v1.Agent.attested_at:type_name -> google.protobuf.Timestamp
-	29, // 20: countersign.admin.v1.Agent.seen_at:type_name -> google.protobuf.Timestamp
-	29, // 21: countersign.admin.v1.Agent.disconnected_at:type_name -> google.protobuf.Timestamp
-	18, // 22: countersign.admin.v1.ListAgentsResponse.agents:type_name -> countersign.admin.v1.Agent
-	31, // 23: countersign.admin.v1.BundleResponse.bundle:type_name -> countersign.workload.v1.Bundle
-	28, // 24: countersign.admin.v1.StatusResponse.members:type_name -> countersign.admin.v1.StatusResponse.MemberStatus
-	30, // 25: countersign.admin.v1.StatusResponse.staleness:type_name -> google.protobuf.Duration
-	30, // 26: countersign.admin.v1.ClusterStatusResponse.Member.last_contact:type_name -> google.protobuf.Duration
-	29, // 27: countersign.admin.v1.ClusterStatusResponse.Member.started_at:type_name -> google.protobuf.Timestamp
-	29, // 28: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_before:type_name -> google.protobuf.Timestamp
-	29, // 29: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_after:type_name -> google.protobuf.Timestamp
-	29, // 30: countersign.admin.v1.SealStatusResponse.Term.created_at:type_name -> google.protobuf.Timestamp
-	11, // 31: countersign.admin.v1.Admin.CreateToken:input_type -> countersign.admin.v1.CreateTokenRequest
-	13, // 32: countersign.admin.v1.Admin.AddKubeCluster:input_type -> countersign.admin.v1.KubeCluster
-	10, // 33: countersign.admin.v1.Admin.ListKubeClusters:input_type -> countersign.admin.v1.ListRequest
-	9,  // 34: countersign.admin.v1.Admin.DeleteKubeCluster:input_type -> countersign.admin.v1.NameRequest
-	16, // 35: countersign.admin.v1.Admin.CreateEntry:input_type -> countersign.admin.v1.Entry
-	16, // 36: countersign.admin.v1.Admin.UpdateEntry:input_type -> countersign.admin.v1.Entry
-	9,  // 37: countersign.admin.v1.Admin.DeleteEntry:input_type -> countersign.admin.v1.NameRequest
-	9,  // 38: countersign.admin.v1.Admin.GetEntry:input_type -> countersign.admin.v1.NameRequest
-	10, // 39: countersign.admin.v1.Admin.ListEntries:input_type -> countersign.admin.v1.ListRequest
-	10, // 40: countersign.admin.v1.Admin.ListAgents:input_type -> countersign.admin.v1.ListRequest
-	9,  // 41: countersign.admin.v1.Admin.GetAgent:input_type -> countersign.admin.v1.NameRequest
-	9,  // 42: countersign.admin.v1.Admin.BanAgent:input_type -> countersign.admin.v1.NameRequest
-	9,  // 43: countersign.admin.v1.Admin.EvictAgent:input_type -> countersign.admin.v1.NameRequest
-	8,  // 44: countersign.admin.v1.Admin.GetBundle:input_type -> countersign.admin.v1.Empty
-	8,  // 45: countersign.admin.v1.Admin.Status:input_type -> countersign.admin.v1.Empty
-	8,  // 46: countersign.admin.v1.Admin.ClusterStatus:input_type -> countersign.admin.v1.Empty
-	9,  // 47: countersign.admin.v1.Admin.RemoveMember:input_type -> countersign.admin.v1.NameRequest
-	9,  // 48: countersign.admin.v1.Admin.TransferLeader:input_type -> countersign.admin.v1.NameRequest
-	8,  // 49: countersign.admin.v1.Admin.ListAuthorities:input_type -> countersign.admin.v1.Empty
-	8,  // 50: countersign.admin.v1.Admin.SealStatus:input_type -> countersign.admin.v1.Empty
-	8,  // 51: countersign.admin.v1.Admin.RotateSeal:input_type -> countersign.admin.v1.Empty
-	8,  // 52: countersign.admin.v1.Admin.RewrapSeal:input_type -> countersign.admin.v1.Empty
-	8,  // 53: countersign.admin.v1.Admin.DropSeal:input_type -> countersign.admin.v1.Empty
-	8,  // 54: countersign.admin.v1.Admin.SaveBackup:input_type -> countersign.admin.v1.Empty
-	6,  // 55: countersign.admin.v1.Admin.QueryAudit:input_type -> countersign.admin.v1.AuditQuery
-	12, // 56: countersign.admin.v1.Admin.CreateToken:output_type -> countersign.admin.v1.CreateTokenResponse
-	13, // 57: countersign.admin.v1.Admin.AddKubeCluster:output_type -> countersign.admin.v1.KubeCluster
-	14, // 58: countersign.admin.v1.Admin.ListKubeClusters:output_type -> countersign.admin.v1.ListKubeClustersResponse
-	8,  // 59: countersign.admin.v1.Admin.DeleteKubeCluster:output_type -> countersign.admin.v1.Empty
-	16, // 60: countersign.admin.v1.Admin.CreateEntry:output_type -> countersign.admin.v1.Entry
-	16, // 61: countersign.admin.v1.Admin.UpdateEntry:output_type -> countersign.admin.v1.Entry
-	8,  // 62: countersign.admin.v1.Admin.DeleteEntry:output_type -> countersign.admin.v1.Empty
-	16, // 63: countersign.admin.v1.Admin.GetEntry:output_type -> countersign.admin.v1.Entry
-	17, // 64: countersign.admin.v1.Admin.ListEntries:output_type -> countersign.admin.v1.ListEntriesResponse
-	19, // 65: countersign.admin.v1.Admin.ListAgents:output_type -> countersign.admin.v1.ListAgentsResponse
-	18, // 66: countersign.admin.v1.Admin.GetAgent:output_type -> countersign.admin.v1.Agent
-	8,  // 67: countersign.admin.v1.Admin.BanAgent:output_type -> countersign.admin.v1.Empty
-	8,  // 68: countersign.admin.v1.Admin.EvictAgent:output_type -> countersign.admin.v1.Empty
-	20, // 69: countersign.admin.v1.Admin.GetBundle:output_type -> countersign.admin.v1.BundleResponse
-	21, // 70: countersign.admin.v1.Admin.Status:output_type -> countersign.admin.v1.StatusResponse
-	0,  // 71: countersign.admin.v1.Admin.ClusterStatus:output_type -> countersign.admin.v1.ClusterStatusResponse
-	8,  // 72: countersign.admin.v1.Admin.RemoveMember:output_type -> countersign.admin.v1.Empty
-	8,  // 73: countersign.admin.v1.Admin.TransferLeader:output_type -> countersign.admin.v1.Empty
-	1,  // 74: countersign.admin.v1.Admin.ListAuthorities:output_type -> countersign.admin.v1.ListAuthoritiesResponse
-	2,  // 75: countersign.admin.v1.Admin.SealStatus:output_type -> countersign.admin.v1.SealStatusResponse
-	4,  // 76: countersign.admin.v1.Admin.RotateSeal:output_type -> countersign.admin.v1.SealProgress
-	4,  // 77: countersign.admin.v1.Admin.RewrapSeal:output_type -> countersign.admin.v1.SealProgress
-	3,  // 78: countersign.admin.v1.Admin.DropSeal:output_type -> countersign.admin.v1.DropSealResponse
-	5,  // 79: countersign.admin.v1.Admin.SaveBackup:output_type -> countersign.admin.v1.BackupChunk
-	7,  // 80: countersign.admin.v1.Admin.QueryAudit:output_type -> countersign.admin.v1.AuditRecords
-	56, // [56:81] is the sub-list for method output_type
-	31, // [31:56] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	29, // 1: countersign.admin.v1.ClusterStatusResponse.level_rises_at:type_name -> google.protobuf.Timestamp
+	23, // 2: countersign.admin.v1.ListAuthoritiesResponse.authorities:type_name -> countersign.admin.v1.ListAuthoritiesResponse.Authority
+	24, // 3: countersign.admin.v1.SealStatusResponse.terms:type_name -> countersign.admin.v1.SealStatusResponse.Term
+	25, // 4: countersign.admin.v1.SealStatusResponse.members:type_name -> countersign.admin.v1.SealStatusResponse.Member
+	29, // 5: countersign.admin.v1.AuditQuery.since:type_name -> google.protobuf.Timestamp
+	29, // 6: countersign.admin.v1.AuditQuery.until:type_name -> google.protobuf.Timestamp
+	26, // 7: countersign.admin.v1.AuditRecords.node_names:type_name -> countersign.admin.v1.AuditRecords.NodeNamesEntry
+	29, // 8: countersign.admin.v1.AuditRecords.reached:type_name -> google.protobuf.Timestamp
+	30, // 9: countersign.admin.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
+	27, // 10: countersign.admin.v1.CreateTokenRequest.labels:type_name -> countersign.admin.v1.CreateTokenRequest.LabelsEntry
+	29, // 11: countersign.admin.v1.CreateTokenResponse.expires_at:type_name -> google.protobuf.Timestamp
+	29, // 12: countersign.admin.v1.KubeCluster.token_expires_at:type_name -> google.protobuf.Timestamp
+	13, // 13: countersign.admin.v1.ListKubeClustersResponse.kube_clusters:type_name -> countersign.admin.v1.KubeCluster
+	15, // 14: countersign.admin.v1.ListKubeClustersResponse.statuses:type_name -> countersign.admin.v1.KubeClusterStatus
+	30, // 15: countersign.admin.v1.Entry.x509_ttl:type_name -> google.protobuf.Duration
+	30, // 16: countersign.admin.v1.Entry.jwt_ttl:type_name -> google.protobuf.Duration
+	29, // 17: countersign.admin.v1.Entry.expires_at:type_name -> google.protobuf.Timestamp
+	29, // 18: countersign.admin.v1.Entry.created_at:type_name -> google.protobuf.Timestamp
+	16, // 19: countersign.admin.v1.ListEntriesResponse.entries:type_name -> countersign.admin.v1.Entry
+	29, // 20: countersign.admin.v1.Agent.attested_at:type_name -> google.protobuf.Timestamp
+	29, // 21: countersign.admin.v1.Agent.seen_at:type_name -> google.protobuf.Timestamp
+	29, // 22: countersign.admin.v1.Agent.disconnected_at:type_name -> google.protobuf.Timestamp
+	18, // 23: countersign.admin.v1.ListAgentsResponse.agents:type_name -> countersign.admin.v1.Agent
+	31, // 24: countersign.admin.v1.BundleResponse.bundle:type_name -> countersign.workload.v1.Bundle
+	28, // 25: countersign.admin.v1.StatusResponse.members:type_name -> countersign.admin.v1.StatusResponse.MemberStatus
+	30, // 26: countersign.admin.v1.StatusResponse.staleness:type_name -> google.protobuf.Duration
+	30, // 27: countersign.admin.v1.ClusterStatusResponse.Member.last_contact:type_name -> google.protobuf.Duration
+	29, // 28: countersign.admin.v1.ClusterStatusResponse.Member.started_at:type_name -> google.protobuf.Timestamp
+	29, // 29: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_before:type_name -> google.protobuf.Timestamp
+	29, // 30: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_after:type_name -> google.protobuf.Timestamp
+	29, // 31: countersign.admin.v1.SealStatusResponse.Term.created_at:type_name -> google.protobuf.Timestamp
+	11, // 32: countersign.admin.v1.Admin.CreateToken:input_type -> countersign.admin.v1.CreateTokenRequest
+	13, // 33: countersign.admin.v1.Admin.AddKubeCluster:input_type -> countersign.admin.v1.KubeCluster
+	10, // 34: countersign.admin.v1.Admin.ListKubeClusters:input_type -> countersign.admin.v1.ListRequest
+	9,  // 35: countersign.admin.v1.Admin.DeleteKubeCluster:input_type -> countersign.admin.v1.NameRequest
+	16, // 36: countersign.admin.v1.Admin.CreateEntry:input_type -> countersign.admin.v1.Entry
+	16, // 37: countersign.admin.v1.Admin.UpdateEntry:input_type -> countersign.admin.v1.Entry
+	9,  // 38: countersign.admin.v1.Admin.DeleteEntry:input_type -> countersign.admin.v1.NameRequest
+	9,  // 39: countersign.admin.v1.Admin.GetEntry:input_type -> countersign.admin.v1.NameRequest
+	10, // 40: countersign.admin.v1.Admin.ListEntries:input_type -> countersign.admin.v1.ListRequest
+	10, // 41: countersign.admin.v1.Admin.ListAgents:input_type -> countersign.admin.v1.ListRequest
+	9,  // 42: countersign.admin.v1.Admin.GetAgent:input_type -> countersign.admin.v1.NameRequest
+	9,  // 43: countersign.admin.v1.Admin.BanAgent:input_type -> countersign.admin.v1.NameRequest
+	9,  // 44: countersign.admin.v1.Admin.EvictAgent:input_type -> countersign.admin.v1.NameRequest
+	8,  // 45: countersign.admin.v1.Admin.GetBundle:input_type -> countersign.admin.v1.Empty
+	8,  // 46: countersign.admin.v1.Admin.Status:input_type -> countersign.admin.v1.Empty
+	8,  // 47: countersign.admin.v1.Admin.ClusterStatus:input_type -> countersign.admin.v1.Empty
+	9,  // 48: countersign.admin.v1.Admin.RemoveMember:input_type -> countersign.admin.v1.NameRequest
+	9,  // 49: countersign.admin.v1.Admin.TransferLeader:input_type -> countersign.admin.v1.NameRequest
+	8,  // 50: countersign.admin.v1.Admin.ListAuthorities:input_type -> countersign.admin.v1.Empty
+	8,  // 51: countersign.admin.v1.Admin.SealStatus:input_type -> countersign.admin.v1.Empty
+	8,  // 52: countersign.admin.v1.Admin.RotateSeal:input_type -> countersign.admin.v1.Empty
+	8,  // 53: countersign.admin.v1.Admin.RewrapSeal:input_type -> countersign.admin.v1.Empty
+	8,  // 54: countersign.admin.v1.Admin.DropSeal:input_type -> countersign.admin.v1.Empty
+	8,  // 55: countersign.admin.v1.Admin.SaveBackup:input_type -> countersign.admin.v1.Empty
+	6,  // 56: countersign.admin.v1.Admin.QueryAudit:input_type -> countersign.admin.v1.AuditQuery
+	12, // 57: countersign.admin.v1.Admin.CreateToken:output_type -> countersign.admin.v1.CreateTokenResponse
+	13, // 58: countersign.admin.v1.Admin.AddKubeCluster:output_type -> countersign.admin.v1.KubeCluster
+	14, // 59: countersign.admin.v1.Admin.ListKubeClusters:output_type -> countersign.admin.v1.ListKubeClustersResponse
+	8,  // 60: countersign.admin.v1.Admin.DeleteKubeCluster:output_type -> countersign.admin.v1.Empty
+	16, // 61: countersign.admin.v1.Admin.CreateEntry:output_type -> countersign.admin.v1.Entry
+	16, // 62: countersign.admin.v1.Admin.UpdateEntry:output_type -> countersign.admin.v1.Entry
+	8,  // 63: countersign.admin.v1.Admin.DeleteEntry:output_type -> countersign.admin.v1.Empty
+	16, // 64: countersign.admin.v1.Admin.GetEntry:output_type -> countersign.admin.v1.Entry
+	17, // 65: countersign.admin.v1.Admin.ListEntries:output_type -> countersign.admin.v1.ListEntriesResponse
+	19, // 66: countersign.admin.v1.Admin.ListAgents:output_type -> countersign.admin.v1.ListAgentsResponse
+	18, // 67: countersign.admin.v1.Admin.GetAgent:output_type -> countersign.admin.v1.Agent
+	8,  // 68: countersign.admin.v1.Admin.BanAgent:output_type -> countersign.admin.v1.Empty
+	8,  // 69: countersign.admin.v1.Admin.EvictAgent:output_type -> countersign.admin.v1.Empty
+	20, // 70: countersign.admin.v1.Admin.GetBundle:output_type -> countersign.admin.v1.BundleResponse
+	21, // 71: countersign.admin.v1.Admin.Status:output_type -> countersign.admin.v1.StatusResponse
+	0,  // 72: countersign.admin.v1.Admin.ClusterStatus:output_type -> countersign.admin.v1.ClusterStatusResponse
+	8,  // 73: countersign.admin.v1.Admin.RemoveMember:output_type -> countersign.admin.v1.Empty
+	8,  // 74: countersign.admin.v1.Admin.TransferLeader:output_type -> countersign.admin.v1.Empty
+	1,  // 75: countersign.admin.v1.Admin.ListAuthorities:output_type -> countersign.admin.v1.ListAuthoritiesResponse
+	2,  // 76: countersign.admin.v1.Admin.SealStatus:output_type -> countersign.admin.v1.SealStatusResponse
+	4,  // 77: countersign.admin.v1.Admin.RotateSeal:output_type -> countersign.admin.v1.SealProgress
+	4,  // 78: countersign.admin.v1.Admin.RewrapSeal:output_type -> countersign.admin.v1.SealProgress
+	3,  // 79: countersign.admin.v1.Admin.DropSeal:output_type -> countersign.admin.v1.DropSealResponse
+	5,  // 80: countersign.admin.v1.Admin.SaveBackup:output_type -> countersign.admin.v1.BackupChunk
+	7,  // 81: countersign.admin.v1.Admin.QueryAudit:output_type -> countersign.admin.v1.AuditRecords
+	57, // [57:82] is the sub-list for method output_type
+	32, // [32:57] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_admin_proto_init() }

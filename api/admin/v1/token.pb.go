@@ -34,7 +34,8 @@ type JoinToken struct {
 	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	UsedAt        *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=used_at,json=usedAt,proto3" json:"used_at,omitempty"`
 	RevokedAt     *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=revoked_at,json=revokedAt,proto3" json:"revoked_at,omitempty"`
-	Agent         string                 `protobuf:"bytes,11,opt,name=agent,proto3" json:"agent,omitempty"` // the SPIFFE ID that it gives to an agent
+	Agent         string                 `protobuf:"bytes,11,opt,name=agent,proto3" json:"agent,omitempty"`       // the SPIFFE ID that it gives to an agent
+	Replaces      string                 `protobuf:"bytes,12,opt,name=replaces,proto3" json:"replaces,omitempty"` // the agent that its use evicts
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -142,6 +143,13 @@ func (x *JoinToken) GetRevokedAt() *timestamppb.Timestamp {
 func (x *JoinToken) GetAgent() string {
 	if x != nil {
 		return x.Agent
+	}
+	return ""
+}
+
+func (x *JoinToken) GetReplaces() string {
+	if x != nil {
+		return x.Replaces
 	}
 	return ""
 }
@@ -290,7 +298,7 @@ var File_api_admin_v1_token_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_token_proto_rawDesc = "" +
 	"\n" +
-	"\x18api/admin/v1/token.proto\x12\x14countersign.admin.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xe0\x03\n" +
+	"\x18api/admin/v1/token.proto\x12\x14countersign.admin.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xfc\x03\n" +
 	"\tJoinToken\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -305,7 +313,8 @@ const file_api_admin_v1_token_proto_rawDesc = "" +
 	"\n" +
 	"revoked_at\x18\n" +
 	" \x01(\v2\x1a.google.protobuf.TimestampR\trevokedAt\x12\x14\n" +
-	"\x05agent\x18\v \x01(\tR\x05agent\x1a9\n" +
+	"\x05agent\x18\v \x01(\tR\x05agent\x12\x1a\n" +
+	"\breplaces\x18\f \x01(\tR\breplaces\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"6\n" +

@@ -4,7 +4,7 @@
 // 	protoc        v3.21.12
 // source: api/admin/v1/upgrade.proto
 
-// The end of an upgrade whose level is held. Served where Admin is.
+// The end of an upgrade. Served where Admin is.
 
 package adminv1
 

@@ -4,7 +4,7 @@
 // - protoc             v3.21.12
 // source: api/admin/v1/upgrade.proto
 
-// The end of an upgrade whose level is held. Served where Admin is.
+// The end of an upgrade. Served where Admin is.
 
 package adminv1
 
@@ -28,8 +28,8 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type UpgradesClient interface {
-	// FinishUpgrade raises the cluster's level to that of the members' release, although cluster.hold_level is set. It is
-	// refused unless every member answers and knows that level. Repeating it changes nothing.
+	// FinishUpgrade raises the cluster's level to that of the members' release now, even if cluster.hold_level is set.
+	// It is refused unless every member answers and knows that level. Repeating it changes nothing.
 	FinishUpgrade(ctx context.Context, in *FinishUpgradeRequest, opts ...grpc.CallOption) (*FinishUpgradeResponse, error)
 }
 
@@ -55,8 +55,8 @@ func (c *upgradesClient) FinishUpgrade(ctx context.Context, in *FinishUpgradeReq
 // All implementations must embed UnimplementedUpgradesServer
 // for forward compatibility.
 type UpgradesServer interface {
-	// FinishUpgrade raises the cluster's level to that of the members' release, although cluster.hold_level is set. It is
-	// refused unless every member answers and knows that level. Repeating it changes nothing.
+	// FinishUpgrade raises the cluster's level to that of the members' release now, even if cluster.hold_level is set.
+	// It is refused unless every member answers and knows that level. Repeating it changes nothing.
 	FinishUpgrade(context.Context, *FinishUpgradeRequest) (*FinishUpgradeResponse, error)
 	mustEmbedUnimplementedUpgradesServer()
 }

@@ -102,9 +102,8 @@ Using a new join token admits the machine again. To lift the ban, run:
 		Long: `Delete an agent's record, so that it must attest again. A banned agent stays banned unless you give --banned.
 If you give several agents, the command checks all of them before it evicts any.
 
-An agent that joined with a token needs a new one, because its registered key is deleted too. Create it with the
-machine's name and labels, and store it there with "countersign init agent --replace-token". If you do that before the
-eviction, the workloads keep running.`,
+An agent that joined with a token needs a new one, because its registered key is deleted too. To rebuild or relabel a
+machine, use "countersign token create --replace" instead, which keeps the workloads running.`,
 		Example: "  countersign agent evict spiffe://example.org/countersign/agent/join/1f3a --dry-run\n" +
 			"  countersign agent evict spiffe://example.org/countersign/agent/join/1f3a\n" +
 			"  countersign agent evict web-1 web-2 web-3",

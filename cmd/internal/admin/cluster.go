@@ -128,8 +128,8 @@ func finishUpgradeCommand(a *admin) *cobra.Command {
 This cannot be undone, because the earlier release can no longer open the members' data. The command fails while a
 member is down or runs an older release.
 
-You need this command only if a member has cluster.hold_level. If you keep that setting, it holds the next upgrade
-too.`,
+Without this command, the level rises seven days after the last member's upgrade, unless a member has
+cluster.hold_level. If you keep that setting, it holds the next upgrade too.`,
 		Example: "  countersign cluster finish-upgrade --dry-run\n  countersign cluster finish-upgrade",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
@@ -219,6 +219,9 @@ func clusterTable(s *adminv1.ClusterStatusResponse) cli.Table {
 		{"member failures tolerated", strconv.Itoa(int(s.FailureTolerance))},
 		{"feature level", strconv.Itoa(int(s.Level))},
 	}}
+	if s.LevelRisesAt != nil {
+		t.Rows = append(t.Rows, []string{"rollback possible until", timeCell(s.LevelRisesAt)})
+	}
 	var holders []string
 	for _, m := range s.Members {
 		if m.HoldsLevel && m.Level > s.Level {

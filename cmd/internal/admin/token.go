@@ -28,36 +28,46 @@ func tokenCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{Use: "token", Short: "Manage the one-time tokens by which members and agents join"}
 	a.flags(cmd)
 	var server, agent bool
-	var node, file, name string
+	var node, file, name, replace string
 	var labels []string
 	var ttl time.Duration
 	create := a.declare(&cobra.Command{
-		Use:   "create --server | --agent",
+		Use:   "create --server | --agent | --replace NAME",
 		Short: "Create a one-time join token for a member or an agent",
 		Long: `Create a one-time token with which one member or agent joins. The setting join_token_file names the file
 that holds it, which only its owner may read. With join_token_file: /dev/stdin, the member or agent reads the token
 from standard input.
 
-Each --label gives the agent the selector agent:label:KEY:VALUE. Give a rebuilt machine a token with the same labels, and
-the entries that select them apply to it too. A label is not enough for an admin, a downstream cluster or a guarded ID.
+Each --label gives the agent the selector agent:label:KEY:VALUE. A label is not enough for an admin, a downstream
+cluster or a guarded ID.
 
-A token never replaces an agent. If an agent already has the --name, a note says how to evict it afterwards.`,
+--replace is for a machine that you rebuild or relabel. It takes the name or the address of a member, or the name or the
+ID of an agent. Add --server or --agent if a member and an agent share the name, and in scripts.
+
+A member is removed from the cluster at once, and the command fails if that member still answers. With --server, it is
+no error if the member was already removed.
+
+An agent is evicted when the token is used, and the command fails if that agent is banned or blocked. The token gets the
+agent's name, labels and Kubernetes node, unless you give others. If you give one label, give all of them.`,
 		Example: `  countersign token create --server --write join            # for a new member: carry it to its join_token_file
   countersign token create --agent --kube-node prod/node-7  # the agent there may get SVIDs for that node's pods
-  countersign token create --agent --name web-1 --label role=web --ttl 1h`,
+  countersign token create --agent --name web-1 --label role=web --ttl 1h
+  countersign token create --replace web-1                  # for the rebuilt machine`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if server == agent {
+			if (server && agent) || (!server && !agent && replace == "") {
 				return fmt.Errorf("%w: exactly one of --server (for a member) and --agent is required",
 					identity.ErrInvalid)
 			}
-			req := &adminv1.CreateTokenRequest{Purpose: identity.JoinAgent, Ttl: durationpb.New(ttl), Name: name}
+			req := &adminv1.CreateTokenRequest{Ttl: durationpb.New(ttl), Name: name, Replace: replace}
 			var err error
 			if req.Labels, err = parseLabels(labels); err != nil {
 				return err
 			}
 			if server {
 				req.Purpose = identity.JoinServer
+			} else if agent {
+				req.Purpose = identity.JoinAgent
 			}
 			if node != "" {
 				cluster, name, ok := strings.Cut(node, "/")
@@ -80,6 +90,10 @@ A token never replaces an agent. If an agent already has the --name, a note says
 				res, err := c.CreateToken(ctx, req)
 				if err != nil {
 					return err
+				}
+				if replace != "" && res.Purpose == "" {
+					return fmt.Errorf("%w: nothing was replaced, because the member's release does not have "+
+						"--replace. Upgrade the members first", identity.ErrPrecondition)
 				}
 				for _, note := range res.Notes {
 					cli.Messagef(cmd.ErrOrStderr(), "note: %s", note)
@@ -113,6 +127,7 @@ A token never replaces an agent. If an agent already has the --name, a note says
 	create.Flags().DurationVar(&ttl, "ttl", 10*time.Minute, "how long the token can be used (at most 24h)")
 	create.Flags().StringVar(&file, "write", "", "write the token to this file (mode 0600) instead of printing it")
 	create.Flags().StringVar(&name, "name", "", "a name for the token and its agent, such as the machine's")
+	create.Flags().StringVar(&replace, "replace", "", "`NAME` of the dead member or the agent that the token replaces")
 	create.Flags().StringArrayVar(&labels, "label", nil,
 		"`KEY=VALUE` that entries can select as agent:label:KEY:VALUE (repeatable)")
 	list, revoke := a.tokenList(), a.tokenRevoke()

@@ -10,7 +10,7 @@ import (
 )
 
 // TestUpgradeWithoutHelm applies the guide's manifests over an installation. No pod runs, so it shows only that the API
-// server accepts the change, and that the members would get the new image and hold the feature level.
+// server accepts the change, and that the members would get the new image.
 func TestUpgradeWithoutHelm(t *testing.T) {
 	harness.Slow(t)
 	t.Parallel()
@@ -24,9 +24,7 @@ func TestUpgradeWithoutHelm(t *testing.T) {
 	}
 
 	got := m.OK("kubectl get statefulset -n countersign countersign -o jsonpath='{.spec.template.spec.containers}'")
-	for _, want := range []string{`countersign:next"`, `"COUNTERSIGN_HOLD_LEVEL","value":"true"`} {
-		if !strings.Contains(got, want) {
-			t.Errorf("the members' containers lack %s: %s", want, got)
-		}
+	if !strings.Contains(got, `countersign:next"`) {
+		t.Errorf("the members' containers lack the new image: %s", got)
 	}
 }

@@ -157,8 +157,9 @@ func TestAnsibleProduction(t *testing.T) {
 	t.Log("A rebuilt member returns only with the settings and without a wrong key, whatever its old name was.")
 	f.build("ca-1")
 	f.run("admin", pasteKey)
-	rebuild := f.blocksOf(productionPage, "Rebuild a member")
-	f.typeBlocks(rebuild[0], strings.Replace(rebuild[1], "--name ca-1 --advertise", "--advertise", 1))
+	f.run("ca-1", "dpkg -i /packages/old/*.deb")
+	rebuild := f.blocksOf(rebuildPage, "Rebuild a member")[0]
+	f.typeBlocks(strings.Replace(rebuild, "--name ca-1 --advertise", "--advertise", 1))
 	f.build("ca-1")
 	rejoin := playbook("old", "--limit ca-1 -e rejoin=ca-1")
 	inPlaybook("mv shared.yaml away")

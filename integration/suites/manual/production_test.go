@@ -12,6 +12,7 @@ import (
 const (
 	productionPage  = "docs/install/production.md"
 	twoMachinesPage = "docs/install/two-machines.md"
+	rebuildPage     = "docs/operate/rebuild.md"
 	sealingPage     = "docs/operate/sealing.md"
 	backupPage      = "docs/operate/backup.md"
 	restorePage     = "docs/operate/restore.md"
@@ -77,6 +78,13 @@ func TestProduction(t *testing.T) {
 	f.run("web-1", "runuser -u www-data -- countersign-agent fetch jwt --audience restored >/dev/null")
 	f.await("web-1", callAPI)
 
+	t.Log("A rebuilt machine keeps its labels, and its old agent is gone.")
+	f.build("web-1")
+	f.run("web-1", "dpkg -i /packages/new/*.deb")
+	f.typeBlocks(f.blocksOf(rebuildPage, "Rebuild a machine")...)
+	f.run("ca-1", onlyOneWeb1)
+	f.await("web-1", "runuser -u www-data -- countersign-agent fetch jwt --audience rebuilt >/dev/null")
+
 	t.Log("A purge removes the timers, and keeps the backups and their key.")
 	f.run("ca-3", "dpkg -P countersign; ls /var/lib/countersign-backup/*.backup; "+
 		"ls /etc/countersign/kek /var/lib/countersign/backup-key.sealed")
@@ -86,40 +94,39 @@ func TestProduction(t *testing.T) {
 
 // checkRebuilding takes first the data and then the whole disk from ca-1.
 func (f *fleet) checkRebuilding() {
-	rebuild := f.blocksOf(productionPage, "Rebuild a member")
-	remove, join := rebuild[0], rebuild[1]
+	const install = "dpkg -i /packages/old/*.deb"
+	join := f.blocksOf(rebuildPage, "Rebuild a member")[0]
 	survivors, keys := f.processes("countersign", "ca-2", "ca-3"), f.run("ca-1", hashKeys)
 	f.run("admin", "rm backup.key; test ! -e saved.key") // a rebuild needs no key
 	f.run("admin", "cp /packages/new/*.deb bin/package/countersign_0_amd64.deb")
 
-	f.t.Log("A member that has data is neither removed nor upgraded.")
-	f.blockFails(remove, "")
+	f.t.Log("A member that answers is not removed.")
+	f.blockFails(join, "still answers")
 	f.prints("ca-2", "countersign cluster members", "ca-1")
-	f.prints("ca-1", "dpkg-query -W countersign", "0.1.0")
 
 	f.t.Log("The first member has lost only its data, and init names the cure.")
 	const cure = "join_token_file: /etc/countersign/server.token"
 	f.run("ca-1", loseData)
-	f.typeBlocks(remove, remove)
 	f.blockFails(join, cure)
 	f.run("ca-1", "echo '"+cure+"' >>/etc/countersign/server.yaml")
 	f.typeBlocks(join)
 
 	f.t.Log("A member that has joined needs no cure.")
 	f.run("ca-1", loseData)
-	f.typeBlocks(remove, join, join)
+	f.typeBlocks(join)
 	f.prints("ca-1", hashKeys, keys)
 
 	f.t.Log("A member that is named after its host is found by its address.")
 	f.build("ca-1")
-	f.typeBlocks(remove, strings.Replace(join, "--name ca-1 --advertise", "--advertise", 1))
+	f.run("ca-1", install)
+	f.typeBlocks(strings.Replace(join, "--name ca-1 --advertise", "--advertise", 1))
 	f.prints("ca-2", "countersign cluster members", f.run("ca-1", "hostname"))
 
 	f.t.Log("A rebuilt member does not get another backup key than the cluster has.")
 	f.build("ca-1")
-	f.typeBlocks(remove)
+	f.run("ca-1", install)
 	f.run("ca-1", "head -c 32 /dev/zero >/run/backup.key")
-	f.blockFails(strings.Replace(join, "--production", "--production "+keyFlag, 1), "different backup key")
+	f.blockFails(strings.Replace(join, "--ensure", "--ensure "+keyFlag, 1), "different backup key")
 	f.run("ca-1", "rm /run/backup.key; test ! -e /etc/countersign/server.token")
 	f.typeBlocks(join)
 	f.prints("ca-2", "countersign cluster members -o name | sort | xargs", "ca-1 ca-2 ca-3")

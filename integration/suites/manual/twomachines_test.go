@@ -9,7 +9,10 @@ import (
 	"countersign.io/countersign/integration/internal/harness"
 )
 
-const proxyUnit = "countersign-proxy@www-data"
+const (
+	proxyUnit   = "countersign-proxy@www-data"
+	onlyOneWeb1 = "[ $(countersign agent list | grep -cw web-1) = 1 ]"
+)
 
 // TestTwoMachines types docs/install/two-machines.md twice, and then takes its machines through their later life.
 func TestTwoMachines(t *testing.T) {
@@ -46,8 +49,8 @@ func TestTwoMachines(t *testing.T) {
 
 	f.checkPruning(f.blocksOf(twoMachinesPage, "Give a program its identity")[0])
 	f.checkUserUnits()
-	f.checkRelabelling(relabel[0], relabel[1])
-	f.checkBan(f.blocksOf(twoMachinesPage, "Join the machine")[0], relabel[0])
+	f.checkRelabelling(relabel[0])
+	f.checkBan(f.blocksOf(twoMachinesPage, "Join the machine")[0], relabel[1])
 	f.checkStartingOver()
 
 	f.run("web-1", "dpkg -r countersign; test -z \"$(find /etc/systemd/system -name 'countersign*')\"")
@@ -146,16 +149,16 @@ func (f *fleet) checkUserUnits() {
 	f.run("web-1", callAPI)
 }
 
-func (f *fleet) checkRelabelling(replaceToken, evict string) {
+func (f *fleet) checkRelabelling(replaceToken string) {
 	const fetch = "runuser -u nobody -- countersign-agent fetch x509"
 	f.run("ca-1",
 		"countersign entry create -s agent:label:team:shop -s unix:user:nobody --id spiffe://example.org/shop")
 	f.underTraffic(func() {
-		f.run("ca-1", replaceToken)
 		f.fails("web-1", fetch, "denied")
-		f.run("ca-1", evict)
+		f.run("ca-1", replaceToken)
 		f.await("web-1", fetch)
 	})
+	f.run("ca-1", onlyOneWeb1)
 }
 
 func (f *fleet) checkBan(join, replaceToken string) {

@@ -40,7 +40,7 @@ func restoreWith(t *testing.T, last string, keepRevocations bool) {
 	w.Bin = harness.Bin
 	w.Must(w.RestartMember(w.Ctx, m))
 	w.Must(w.RestartAgent(w.Ctx, w.Node))
-	levelIs(f, m, harness.Bin, store.Level)
+	finishUpgrade(f, harness.Bin, harness.LastLevel, store.Level)
 	in := w.ProxyOf("db", "--inbound", w.EchoProgram())
 	out := w.ProxyOf("web", "--outbound", in.Address+","+w.IDOf("db"))
 	revoke := func() {

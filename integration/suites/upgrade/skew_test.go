@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -73,6 +74,27 @@ func levelIs(f *harness.Faults, m *cluster.Member, bin string, level int) {
 	})
 }
 
+// finishUpgrade checks that the level still waits after the last member's upgrade, and then raises it.
+func finishUpgrade(f *harness.Faults, bin string, from, to int) {
+	f.T.Helper()
+	m := f.Members[0]
+	if from < to {
+		f.Eventually("the level is due to rise", func() error {
+			out, err := m.Admin(f.World.Ctx, bin, "cluster", "status")
+			if err == nil && !strings.Contains(out, "Rollback possible until:") {
+				err = errors.New(out)
+			}
+			return err
+		})
+	}
+	levelIs(f, m, bin, from)
+	f.Eventually("the upgrade is finished", func() error {
+		_, err := m.Admin(f.World.Ctx, bin, "cluster", "finish-upgrade")
+		return err
+	})
+	levelIs(f, m, bin, to)
+}
+
 // skewed is a cluster of three members of one version under load, an agent of it, and one of another.
 func skewed(t *testing.T, from, to string) (f *harness.Faults, other *cluster.Agent) {
 	t.Helper()
@@ -122,7 +144,7 @@ func TestSkewWithNextRelease(t *testing.T) {
 		}
 		works(f, t, other)
 	}
-	levelIs(f, f.Members[0], harness.Bin, store.Level+1)
+	finishUpgrade(f, future, store.Level, store.Level+1)
 	f.Load.Stop()
 	f.Load.Wg.Wait()
 	works(f, t, other)
@@ -152,8 +174,8 @@ func TestJoinsBetweenReleases(t *testing.T) {
 	c.Run(w.Members[1], 0, "cluster status", "level", "ca-1")
 }
 
-// TestSkewWithLastRelease upgrades a cluster of the newest release under load, with a leader of each version. Until
-// the last member is upgraded, another can be rolled back, also after a kill. Once the level has risen, the last
+// TestSkewWithLastRelease upgrades a cluster of the newest release under load, with a leader of each version. A
+// member can be rolled back, also after a kill. Once the level has risen, the last
 // release can neither join nor run a member.
 func TestSkewWithLastRelease(t *testing.T) {
 	t.Parallel()
@@ -191,6 +213,7 @@ func TestSkewWithLastRelease(t *testing.T) {
 	worksUnder(b, harness.LastLevel)
 	f.Swap(t, b, harness.Bin)
 	f.Swap(t, c, harness.Bin)
+	finishUpgrade(f, harness.Bin, harness.LastLevel, store.Level)
 	worksUnder(a, store.Level)
 	f.Load.Stop()
 	f.Load.Wg.Wait()

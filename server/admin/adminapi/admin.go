@@ -37,6 +37,7 @@ type State interface {
 	DeleteKubeClusterAndRevoke(ctx context.Context, r revocation.Record) error
 	Foreign() []identity.Foreign
 	History() epoch.History
+	Revocations() *revocation.Set
 }
 
 type entryReader interface {
@@ -103,6 +104,10 @@ func (s *Service) CreateToken(ctx context.Context,
 	if ttl < time.Second || ttl > maxTokenTTL {
 		return nil, fmt.Errorf("%w: token TTL %v must be between 1s and %v", identity.ErrInvalid, ttl, maxTokenTTL)
 	}
+	req, old, err := s.resolveReplacement(ctx, req)
+	if err != nil {
+		return nil, err
+	}
 	if err := cmp.Or(s.checkTokenNode(req), checkTokenLabels(req)); err != nil {
 		return nil, err
 	}
@@ -114,8 +119,11 @@ func (s *Service) CreateToken(ctx context.Context,
 	token := identity.JoinToken{
 		ID: newID(), Hash: hash, Purpose: req.Purpose, KubeCluster: req.KubeCluster, KubeNode: req.KubeNode,
 		ExpiresAt: s.cfg.Now().Add(ttl).UTC().Truncate(time.Second), Name: req.Name, Labels: req.Labels,
+		Replaces: old.agent,
 	}
-	content := node.Token{Addresses: s.tokenAddresses(), Pin: pin, Secret: secret, Purpose: req.Purpose}
+	content := node.Token{
+		Addresses: s.tokenAddresses(old.member), Pin: pin, Secret: secret, Purpose: req.Purpose, Replaces: old.agent,
+	}
 	if req.Purpose == identity.JoinServer {
 		content.BackupKey = s.cfg.BackupKey()
 		if s.cfg.State.Level() >= featurelevel.ShortJoin {
@@ -130,21 +138,33 @@ func (s *Service) CreateToken(ctx context.Context,
 		return nil, fmt.Errorf("creating the join token: %w", err)
 	}
 	rpc.About(ctx, token.ID, audit.Detail{Key: "expires_at", Value: token.ExpiresAt.Format(time.RFC3339)})
+	// The removal comes second, because a dry run ends at the first write to the state. If the removal fails, nobody
+	// learns the token's secret.
+	if old.remove != nil {
+		if err := old.remove(); err != nil {
+			return nil, err
+		}
+	}
+	if req.Replace == "" {
+		old.notes = s.notesOnName(token)
+	}
 	if agent, err := node.JoinAgent(s.cfg.TrustDomain, token, s.cfg.Now()); err == nil { // else it is a member's
 		rpc.About(ctx, agent.ID)
 	}
 	s.cfg.Log.Info("join token created", "token", token.ID, "purpose", token.Purpose, "kube_cluster", token.KubeCluster,
 		"kube_node", token.KubeNode, "expires_at", token.ExpiresAt)
 	return &adminv1.CreateTokenResponse{
-		Token: text, ExpiresAt: api.TimeToWire(token.ExpiresAt), Id: token.ID, Notes: s.notesOnName(token),
+		Token: text, ExpiresAt: api.TimeToWire(token.ExpiresAt), Id: token.ID, Notes: old.notes, Purpose: token.Purpose,
 	}, nil
 }
 
 // tokenAddresses returns the members' addresses for a join token. They come from the consensus group, because the
 // stored member list follows it only after a moment. Just after a restore, that list still names the lost members.
-func (s *Service) tokenAddresses() (addresses []string) {
+func (s *Service) tokenAddresses(without string) (addresses []string) {
 	for _, m := range s.cfg.Cluster.Members() {
-		addresses = append(addresses, m.Address)
+		if m.ID != without {
+			addresses = append(addresses, m.Address)
+		}
 	}
 	return addresses[:min(len(addresses), node.MaxAddresses)]
 }

@@ -38,6 +38,8 @@ type Config struct {
 	Gather   *aggregate.Service
 	// BackupKey returns the fingerprint of the backup key that a joining member will get, or "".
 	BackupKey func() string
+	// PlanRemoval must change nothing itself, and must fail unless the caller may remove the member and it is dead.
+	PlanRemoval func(ctx context.Context, member string) (remove func() error, _ error)
 }
 
 // Cluster is the part of the consensus layer that this package uses. peers.View implements it.

@@ -70,9 +70,9 @@ func (s *Service) notesOnName(token identity.JoinToken) (notes []string) {
 				notes = append(notes, fmt.Sprintf("the banned agent %s is already named %q. The ban does not stop "+
 					"its machine from joining with this token", a.ID, token.Name))
 			default:
-				notes = append(notes, fmt.Sprintf("an agent is already named %q, and its key stays valid. If this "+
-					"token replaces that agent, first give the machine the token, and then run: `countersign agent "+
-					"evict %s`", token.Name, shellword.Quote(a.ID)))
+				notes = append(notes, fmt.Sprintf("an agent is already named %q, and its key stays valid. If the "+
+					"token is for that agent's machine, use another one instead: `countersign token create --replace "+
+					"%s`", token.Name, shellword.Quote(a.ID)))
 			}
 		}
 	}
@@ -163,7 +163,8 @@ func (t Tokens) find(name string) (none identity.JoinToken, _ error) {
 func (t Tokens) toWire(j identity.JoinToken) *adminv1.JoinToken {
 	now := t.Service.cfg.Now()
 	out := &adminv1.JoinToken{
-		Id: j.ID, Name: j.Name, Purpose: j.Purpose, State: "unused", Labels: j.Labels, KubeCluster: j.KubeCluster,
+		Replaces: j.Replaces,
+		Id:       j.ID, Name: j.Name, Purpose: j.Purpose, State: "unused", Labels: j.Labels, KubeCluster: j.KubeCluster,
 		KubeNode: j.KubeNode, ExpiresAt: api.TimeToWire(j.ExpiresAt), UsedAt: api.TimeToWire(j.UsedAt),
 		RevokedAt: api.TimeToWire(j.RevokedAt),
 	}

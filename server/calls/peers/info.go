@@ -36,7 +36,9 @@ type MemberInfo struct {
 	Admins         string `json:"admins,omitempty"`        // see AdminsHash
 	MaxStaleness   int64  `json:"max_staleness,omitempty"` // seconds; 0: its version does not report it
 	Key            []byte `json:"key,omitempty"`           // the public half of its lasting key, PKIX DER
-	// HoldsLevelSince is when this version first ran with cluster.hold_level; zero: that is not set.
+	// UpgradedAt is when this version first ran on the member's data, or ran again after another one.
+	UpgradedAt time.Time `json:"upgraded_at,omitzero"`
+	// HoldsLevelSince is UpgradedAt if the member has cluster.hold_level, and otherwise zero.
 	HoldsLevelSince time.Time `json:"holds_level_since,omitzero"`
 	// BackupKeyInData says whether the key of its backups is a file in its data_dir; nil: its version does not say.
 	BackupKeyInData *bool `json:"backup_key_in_data,omitempty"`

@@ -80,6 +80,9 @@ func tokenDetails(req any) audit.Details {
 	if r.KubeCluster != "" || r.KubeNode != "" {
 		d = append(d, audit.Detail{Key: "kube_node", Value: r.KubeCluster + "/" + r.KubeNode})
 	}
+	if r.Replace != "" {
+		d = append(d, audit.Detail{Key: "replace", Value: ShortText(r.Replace)})
+	}
 	var labels []string
 	for key, value := range r.Labels {
 		labels = append(labels, key+"="+value)

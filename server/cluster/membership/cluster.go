@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/callmeta"
+	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/calls/peers"
@@ -43,7 +44,7 @@ func (s *Service) ClusterStatus(ctx context.Context, _ *adminv1.Empty) (*adminv1
 	clocks := s.cfg.Clock.Compare(all, s.cfg.Now(), s.cfg.Clock.Uptime()-began)
 	resp := &adminv1.ClusterStatusResponse{
 		TrustDomain: s.cfg.TrustDomain.Name(), Level: s.cfg.State.Level(), FailureTolerance: uint32(tolerance(all)),
-		Healthy: len(all) > 0,
+		Healthy: len(all) > 0, LevelRisesAt: api.TimeToWire(s.surveyLevels(all).risesAt(s.cfg.State.Level())),
 	}
 	agreed := agreedIndex(all)
 	for _, h := range all {
@@ -161,6 +162,41 @@ func (s *Service) RemoveMember(ctx context.Context, req *adminv1.NameRequest) (*
 	}
 	s.cfg.Log.Info("member removed", "member", target.ID, "address", target.Address)
 	return &adminv1.Empty{}, nil
+}
+
+// PlanRemovalOfDead checks that the caller may remove a member which does not answer, and changes nothing. The function
+// that it returns removes the member, with the audit records of a removal of its own.
+func (s *Service) PlanRemovalOfDead(ctx context.Context, id string) (remove func() error, _ error) {
+	const method = adminv1.Admin_RemoveMember_FullMethodName
+	req := &adminv1.NameRequest{Name: id}
+	if _, err := s.cfg.RPC.ScopesOfPart(ctx, method, req); err != nil {
+		return nil, err
+	}
+	all, err := s.cfg.Cluster.Health(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("replacing member %q: getting the members' status: %w", id, err)
+	}
+	if slices.ContainsFunc(all, func(h peers.MemberHealth) bool { return h.ID == id && h.Reachable }) {
+		return nil, fmt.Errorf("%w: member %s still answers, so it was not replaced. If you do want to replace it, "+
+			"stop it first", identity.ErrPrecondition, id)
+	}
+	if _, err := checkRemovable(all, id); err != nil {
+		return nil, fmt.Errorf("replacing member %q: %w", id, err)
+	}
+
+	return func() error {
+		event := s.cfg.RPC.EventOfPart(ctx, method, req)
+		if err := s.cfg.RPC.Record(ctx, event); err != nil {
+			return err
+		}
+		if _, err := s.RemoveMember(ctx, req); err != nil {
+			s.cfg.RPC.RecordFailure(event, err)
+			return err
+		}
+		event.Outcome = audit.OK
+		_ = s.cfg.RPC.Record(context.WithoutCancel(ctx), event) // it is too late to refuse, and the attempt is on record
+		return nil
+	}, nil
 }
 
 // prepareRemoval checks that a member can be removed now, and transfers leadership away from it.

@@ -16,33 +16,27 @@ import (
 	"countersign.io/countersign/store/featurelevel"
 )
 
-// holdReminder is the age from which check warns of a hold.
-const holdReminder = 7 * 24 * time.Hour
+// rollbackTime is how long the level stays after the last member's upgrade, so that the members can be rolled back.
+// From then on, check warns of a hold.
+const rollbackTime = 7 * 24 * time.Hour
 
 // levelSurvey is what the members say about the cluster's level.
 type levelSurvey struct {
-	lowest, highest uint32   // of the levels that the answering members know
-	older           []string // the members that do not know the highest
-	silent          []string // the members whose level is unknown
-	holders         []string // the members with cluster.hold_level
-	heldSince       time.Time
-	quorum          bool // a majority of the voters has answered
+	lowest, highest uint32    // of the levels that the answering members know
+	older           []string  // the members that do not know the highest
+	silent          []string  // the members whose level is unknown
+	holders         []string  // the members with cluster.hold_level
+	upgradedAt      time.Time // of the member that was upgraded last
+	quorum          bool      // a majority of the voters has answered
 }
 
-// next returns the level that a cluster rises to by itself, which is not above have if it must stay.
-//
-// Neither a hold nor a silent member keeps a cluster below featurelevel.Oldest. Upgraded members do not serve there, so
-// one dead member would otherwise turn a rolling upgrade into an outage. Every release that may run beside this one
-// supports that level. If a silent member is older still, it stops when it returns, and the quorum does not need it.
-func (v levelSurvey) next(have uint32) uint32 {
-	held := len(v.holders) > 0 && have > featurelevel.NewCluster
-	switch {
-	case !held && len(v.silent) == 0:
-		return v.lowest
-	case v.quorum && v.lowest >= featurelevel.Oldest:
-		return featurelevel.Oldest
+// risesAt returns when the cluster leaves the level have by itself, or zero if it does not as things are. Each member
+// reports its own upgrade, so the time does not depend on which member leads.
+func (v levelSurvey) risesAt(have uint32) time.Time {
+	if v.lowest <= have || len(v.holders) > 0 || len(v.silent) > 0 {
+		return time.Time{}
 	}
-	return have
+	return v.upgradedAt.Add(rollbackTime)
 }
 
 // askLevels polls the members. It works on a follower too.
@@ -87,18 +81,21 @@ func (s *Service) surveyLevels(all []peers.MemberHealth) levelSurvey {
 		} else if info.Level < v.highest {
 			v.older = append(v.older, id)
 		}
-		if since := info.HoldsLevelSince; !since.IsZero() {
+		if !info.HoldsLevelSince.IsZero() {
 			v.holders = append(v.holders, id)
-			if v.heldSince.IsZero() || since.Before(v.heldSince) {
-				v.heldSince = since
-			}
+		}
+		if info.UpgradedAt.After(v.upgradedAt) {
+			v.upgradedAt = info.UpgradedAt
 		}
 	}
 	return v
 }
 
-// RaiseLevel raises the cluster's level as far as its members allow; see levelSurvey.next. The level never falls,
-// because log entries cannot be withdrawn.
+// RaiseLevel raises the cluster's level if that is due. The level never falls, because log entries cannot be withdrawn.
+//
+// Neither a hold nor a silent member keeps a cluster below featurelevel.Oldest. Upgraded members do not serve there, so
+// one dead member would otherwise turn a rolling upgrade into an outage. Every release that may run beside this one
+// supports that level. If a silent member is older still, it stops when it returns, and the quorum does not need it.
 func (s *Service) RaiseLevel(ctx context.Context) error {
 	if s.cfg.State.Level() >= s.cfg.Level {
 		return nil
@@ -108,13 +105,25 @@ func (s *Service) RaiseLevel(ctx context.Context) error {
 		return err
 	}
 	have := s.cfg.State.Level()
-	if next := v.next(have); next > have {
-		return s.setLevel(ctx, next)
+	due := v.risesAt(have)
+	switch {
+	case have == featurelevel.NewCluster && len(v.silent) == 0: // a new CA has no release to return to
+		return s.setLevel(ctx, v.lowest)
+	case have < featurelevel.Oldest && v.quorum && v.lowest >= featurelevel.Oldest:
+		return s.setLevel(ctx, featurelevel.Oldest)
+	case due.IsZero() || s.cfg.Now().Before(due):
+		return nil
 	}
-	return nil
+
+	// One clock that has jumped ahead must not rule out a rollback.
+	now, err := s.cfg.Clock.KnownTime(ctx)
+	if err != nil || now.Before(due) {
+		return err
+	}
+	return s.setLevel(ctx, v.lowest)
 }
 
-// FinishUpgrade raises the cluster's level in spite of a hold.
+// FinishUpgrade raises the cluster's level now, even in spite of a hold.
 func (s *Service) FinishUpgrade(
 	ctx context.Context, _ *adminv1.FinishUpgradeRequest,
 ) (*adminv1.FinishUpgradeResponse, error) {
@@ -149,55 +158,37 @@ func (s *Service) setLevel(ctx context.Context, level uint32) error {
 	return nil
 }
 
-// raiseTime is how long after the last member's upgrade the leader may take to raise the level.
-const raiseTime = 30 * time.Second
-
-func hasJustStartedMember(x *checks.Report) bool {
-	for _, info := range x.Infos {
-		if x.Now.Sub(info.StartedAt).Abs() < raiseTime {
-			return true
-		}
-	}
-	return false
-}
-
-// examineLevel says why the cluster is below this version's level.
+// examineLevel says why the cluster is below this version's level, and which fixes wait for that level.
 func (s *Service) examineLevel(x *checks.Report) {
 	have := s.cfg.State.Level()
 	if have >= s.cfg.Level {
 		return
 	}
-	what := fmt.Sprintf("the newest features are disabled, because the cluster is at feature level %d and this "+
-		"release supports level %d",
-		have, s.cfg.Level)
-	v := s.surveyLevels(x.Healths)
-	if len(v.holders) == 0 && len(v.older) == 0 && len(v.silent) == 0 && hasJustStartedMember(x) {
-		x.Put(finding.Finding{
-			Severity: checks.Notice,
-			Subject:  place.Cluster(),
-			Problem:  what,
-			Remedy:   "wait a moment. All members are upgraded, so the leader will raise the level",
-		})
-		return
+	f := finding.Finding{Severity: checks.Notice, Subject: place.Cluster()}
+	f.Problem = fmt.Sprintf("the newest features are disabled, because the cluster is at feature level %d and this "+
+		"release supports level %d", have, s.cfg.Level)
+	if fixes := featurelevel.FixesAbove(have); len(fixes) > 0 {
+		f.Problem += ". These fixes wait for that level: " + strings.Join(fixes, "; ")
 	}
-	if len(v.holders) == 0 || len(v.older) > 0 {
-		x.Put(finding.Finding{
-			Severity: checks.Warning,
-			Subject:  place.Cluster(),
-			Problem:  what,
-			Remedy:   "upgrade the members that run an older version",
-		})
-		return
+
+	const finish = "once you are sure that you will not roll back, run: `countersign cluster finish-upgrade`"
+	switch v := s.surveyLevels(x.Healths); {
+	case v.lowest <= have:
+		f.Severity, f.Remedy = checks.Warning, "upgrade the members that run an older version"
+	case len(v.silent) > 0:
+		f.Severity, f.Remedy = checks.Warning, "the level rises only while every member answers, so start or remove "+
+			strings.Join(v.silent, ", ")
+	case len(v.holders) > 0:
+		f.Problem += fmt.Sprintf(". The level is held by cluster.hold_level on %s, and the last member was upgraded "+
+			"on %s", strings.Join(v.holders, ", "), v.upgradedAt.UTC().Format(time.DateOnly))
+		f.Remedy = finish
+		if x.Now.Sub(v.upgradedAt) >= rollbackTime {
+			f.Severity = checks.Warning
+		}
+	default:
+		f.Problem += ". The level rises by itself at " + v.risesAt(have).UTC().Format(time.RFC3339) +
+			", which rules out a rollback"
+		f.Remedy = "wait. To raise the level sooner, " + finish
 	}
-	severity := checks.Notice
-	if x.Now.Sub(v.heldSince) >= holdReminder {
-		severity = checks.Warning
-	}
-	x.Put(finding.Finding{
-		Severity: severity,
-		Subject:  place.Cluster(),
-		Problem: fmt.Sprintf("%s. The level has been held by cluster.hold_level on %s since %s",
-			what, strings.Join(v.holders, ", "), v.heldSince.UTC().Format(time.DateOnly)),
-		Remedy: "once you are sure that you will not roll back, run: `countersign cluster finish-upgrade`",
-	})
+	x.Put(f)
 }

@@ -33,11 +33,21 @@ func (s *anyLevel) SetLevel(_ context.Context, level uint32) error {
 	return nil
 }
 
+// agreedClock has the time on which the members agree, or their doubt.
+type agreedClock struct {
+	Clock
+	now   time.Time
+	doubt error
+}
+
+func (c *agreedClock) KnownTime(context.Context) (time.Time, error) { return c.now, c.doubt }
+
 // upgrading returns the leader m1 of a cluster at the level. The other members report the infos; nil is silent.
 func upgrading(t *testing.T, level uint32, others ...*peers.MemberInfo) (*rotor, []peers.MemberHealth) {
 	r := newRotor(t)
 	r.srv.cfg.State = &anyLevel{r.srv.cfg.State, level}
 	r.srv.cfg.Level = newLevel
+	r.srv.cfg.Clock = &agreedClock{Clock: r.srv.cfg.Clock, now: r.Now}
 	var all []peers.MemberHealth
 	var members []peers.MemberStatus
 	for i, info := range append([]*peers.MemberInfo{{Level: newLevel}}, others...) {
@@ -92,6 +102,32 @@ func TestHoldAndFinish(t *testing.T) {
 	}
 }
 
+func TestLevelRisesAWeekAfterTheLastUpgrade(t *testing.T) {
+	now := newRotor(t).Now
+	for name, c := range map[string]struct {
+		from, want uint32
+		ago        time.Duration // when m3 was upgraded
+		ahead      time.Duration // of the leader's clock
+		doubt      error
+	}{
+		"too early":             {from: levelBefore, want: levelBefore, ago: rollbackTime - time.Minute},
+		"due":                   {from: levelBefore, want: newLevel, ago: rollbackTime + time.Minute},
+		"one clock is ahead":    {from: levelBefore, want: levelBefore, ago: 2 * rollbackTime, ahead: 2 * rollbackTime},
+		"in doubt":              {from: levelBefore, want: levelBefore, ago: 2 * rollbackTime, doubt: errors.New("jump")},
+		"a new CA":              {from: featurelevel.NewCluster, want: newLevel},
+		"an old backup":         {from: levelBefore - 3, want: levelBefore},
+		"an old level in doubt": {from: levelBefore - 3, want: levelBefore, doubt: errors.New("jump")},
+	} {
+		r, _ := upgrading(t, c.from, &peers.MemberInfo{Level: newLevel, UpgradedAt: now.AddDate(0, -1, 0)},
+			&peers.MemberInfo{Level: newLevel, UpgradedAt: now.Add(-c.ago)})
+		r.srv.cfg.Clock = &agreedClock{now: now.Add(-c.ahead), doubt: c.doubt}
+		err := r.srv.RaiseLevel(t.Context())
+		if got := r.srv.cfg.State.Level(); got != c.want || (err != nil && !errors.Is(err, c.doubt)) {
+			t.Errorf("%s: the cluster goes to level %d (%v), want %d", name, got, err, c.want)
+		}
+	}
+}
+
 func TestNothingButAnOlderMemberKeepsTheLevelBelowTheOldest(t *testing.T) {
 	const low, oldest = featurelevel.Oldest - 4, featurelevel.Oldest
 	since := time.Unix(1e9, 0)
@@ -104,7 +140,7 @@ func TestNothingButAnOlderMemberKeepsTheLevelBelowTheOldest(t *testing.T) {
 	}{
 		"the previous release holds": {previous, previous, oldest},
 		"this release holds":         {holding, upgraded, oldest},
-		"nobody holds":               {upgraded, upgraded, newLevel},
+		"nobody holds":               {upgraded, upgraded, oldest},
 		"a member is down":           {upgraded, nil, oldest},
 		"a majority is silent":       {nil, nil, low},
 		"a member is too old":        {upgraded, ancient, low},
@@ -136,8 +172,8 @@ func TestLevelWaitsForAMemberThatSaysNothing(t *testing.T) {
 func TestCheckRemindsOfAHold(t *testing.T) {
 	since := time.Date(2027, 1, 2, 0, 0, 0, 0, time.UTC)
 	r, all := upgrading(t, levelBefore,
-		&peers.MemberInfo{Level: newLevel, HoldsLevelSince: since.Add(48 * time.Hour)},
-		&peers.MemberInfo{Level: newLevel, HoldsLevelSince: since})
+		&peers.MemberInfo{Level: newLevel, HoldsLevelSince: since, UpgradedAt: since.Add(-48 * time.Hour)},
+		&peers.MemberInfo{Level: newLevel, HoldsLevelSince: since, UpgradedAt: since})
 	examine := func(days int) *checks.Report {
 		x := &checks.Report{Now: since.AddDate(0, 0, days), Healths: all, Infos: peers.InfosOf(all)}
 		r.srv.ExamineVersions(t.Context(), x)
@@ -145,7 +181,7 @@ func TestCheckRemindsOfAHold(t *testing.T) {
 	}
 	for days, want := range map[int]string{6: checks.Notice, 7: checks.Warning} {
 		got := examine(days).Findings
-		if len(got) != 1 || got[0].Severity != want || !strings.Contains(got[0].What, "m2, m3 since 2027-01-02") {
+		if len(got) != 1 || got[0].Severity != want || !strings.Contains(got[0].What, "hold_level on m2, m3") {
 			t.Errorf("after %d days: %v, want a %s that names the holders", days, got, want)
 		}
 	}
@@ -155,22 +191,26 @@ func TestCheckRemindsOfAHold(t *testing.T) {
 	}
 }
 
-func TestCheckGivesTheLeaderTimeToRaiseTheLevel(t *testing.T) {
-	started := time.Date(2027, 1, 2, 0, 0, 0, 0, time.UTC)
+func TestCheckSaysWhyTheLevelWaits(t *testing.T) {
+	at := time.Date(2027, 1, 2, 0, 0, 0, 0, time.UTC)
 	for name, c := range map[string]struct {
-		level uint32
-		after time.Duration
-		want  string
+		m2             *peers.MemberInfo
+		severity, says string
 	}{
-		"just upgraded": {newLevel, time.Second, checks.Notice},
-		"never raised":  {newLevel, raiseTime, checks.Warning},
-		"not upgraded":  {levelBefore, time.Second, checks.Warning},
+		"on schedule":  {&peers.MemberInfo{Level: newLevel, UpgradedAt: at}, checks.Notice, "2027-01-09T00:00:00Z"},
+		"not upgraded": {&peers.MemberInfo{Level: levelBefore}, checks.Warning, "upgrade the members"},
+		"silent":       {nil, checks.Warning, "start or remove m2"},
 	} {
-		r, all := upgrading(t, levelBefore, &peers.MemberInfo{Level: c.level, StartedAt: started})
-		x := &checks.Report{Now: started.Add(c.after), Healths: all, Infos: peers.InfosOf(all)}
-		r.srv.ExamineVersions(t.Context(), x)
-		if len(x.Findings) != 1 || x.Findings[0].Severity != c.want {
-			t.Errorf("%s: got %v, want one %s", name, x.Findings, c.want)
+		r, all := upgrading(t, levelBefore, c.m2)
+		x := &checks.Report{Now: at, Healths: all, Infos: peers.InfosOf(all)}
+		r.srv.examineLevel(x)
+		if len(x.Findings) != 1 || x.Findings[0].Severity != c.severity {
+			t.Fatalf("%s: got %v, want one %s", name, x.Findings, c.severity)
+		}
+		for _, want := range append(featurelevel.FixesAbove(levelBefore), c.says) {
+			if got := fmt.Sprint(x.Findings[0]); !strings.Contains(got, want) {
+				t.Errorf("%s: got %s, want %q in it", name, got, want)
+			}
 		}
 	}
 }

@@ -78,6 +78,8 @@ type Clock interface {
 	Alone() bool
 	Compare(all []peers.MemberHealth, now time.Time, took time.Duration) clock.Comparison
 	ExplainWrongClock(c *clock.Comparison, id string) string
+	// KnownTime must fail unless the time is certain enough for a step that cannot be undone.
+	KnownTime(ctx context.Context) (time.Time, error)
 	Steady() time.Time
 	Uptime() time.Duration
 }

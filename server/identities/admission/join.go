@@ -3,6 +3,8 @@ package admission
 import (
 	"context"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
@@ -46,6 +48,14 @@ func (s *Service) attestJoin(ctx context.Context, r node.Request) (identity.Agen
 	}
 	failures.Accepted(ctx, a)
 	details := audit.Details{{Key: "join_token", Value: token.ID}}
+	if old, err := spiffeid.FromString(token.Replaces); err == nil {
+		// A block covers only the old ID, so the machine would escape it.
+		if block := s.cfg.State.Revocations().Blocks(old, now); block != nil {
+			return identity.Agent{}, block.BlockError(old)
+		}
+		details = append(details, audit.Detail{Key: "replaces", Value: token.Replaces})
+		rpc.About(ctx, token.Replaces)
+	}
 	if len(lasting) > 0 {
 		a.Key = lasting
 		details = append(details, keyDetail(lasting))

@@ -27,16 +27,13 @@ func TestHoldFile(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, now := range []time.Time{c.now, c.now.Add(time.Hour)} {
-			if got, err := HoldSince(path, true, c.program, now); err != nil || !got.Equal(c.want) {
-				t.Errorf("%s: held since %v (%v), want %v", name, got, err, c.want)
+			if got, err := UpgradedAt(path, c.program, now); err != nil || !got.Equal(c.want) {
+				t.Errorf("%s: upgraded at %v (%v), want %v", name, got, err, c.want)
 			}
 		}
-		if got, err := HoldSince(path, false, c.program, later); err != nil || !got.IsZero() {
-			t.Errorf("%s: without the setting, held since %v (%v), want no hold", name, got, err)
-		}
 	}
-	if got, err := HoldSince(filepath.Join(t.TempDir(), "absent", "hold.json"), true, same, later); err == nil ||
+	if got, err := UpgradedAt(filepath.Join(t.TempDir(), "absent", "hold.json"), same, later); err == nil ||
 		!got.Equal(later) {
-		t.Errorf("after a failed write, held since %v (%v), want the hold and an error", got, err)
+		t.Errorf("after a failed write, upgraded at %v (%v), want the present time and an error", got, err)
 	}
 }

@@ -18,7 +18,7 @@ var Kinds = []Kind{
 	{"disk-error", "countersign cluster status", "members that restarted after a disk I/O error"},
 	{"audit", "countersign audit verify", "audit logs that have lost their latest records"},
 	{"versions", "countersign cluster status",
-		"members that run different releases, or a feature level that has been held back for a week"},
+		"members that run different releases, a feature level that has yet to rise, and the fixes that wait for it"},
 	{"admins", "countersign cluster status", "members whose `admin.ids` differ"},
 	{"staleness", "countersign cluster status", "members whose `max_staleness` differs"},
 	{"settings", "countersign cluster status",

@@ -122,7 +122,7 @@ func TestEvictionIsAdvisedOnlyAfterANewToken(t *testing.T) {
 	for _, step := range []struct {
 		replace bool
 		want    string
-	}{{false, "Do not evict"}, {true, "Evict it on a member"}, {true, "already had this token"}} {
+	}{{false, "Do not evict"}, {true, "now joins again"}, {true, "already had this token"}} {
 		run := Answers{Role: RoleAgent, Dir: a.Dir, TokenFile: "-", Ensure: !step.replace, ReplaceToken: step.replace}
 		var out strings.Builder
 		_, err := run.Run(t.Context(), strings.NewReader(given), &out, io.Discard)

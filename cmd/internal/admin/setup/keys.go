@@ -81,8 +81,8 @@ func (a *Answers) planSealKey() error {
 		if hasKeyring {
 			return fmt.Errorf("%w: the seal key %s does not exist, and a new key could not decrypt %s. Nothing was "+
 				"changed. Restore the key file. If it is lost, move the data directory away, and rebuild the member "+
-				"(%s#rebuild-a-member). If the member still uses another key, follow %s",
-				identity.ErrPrecondition, path, keyring, productionPage, convertSealPage)
+				"(docs/operate/rebuild.md). If the member still uses another key, follow %s",
+				identity.ErrPrecondition, path, keyring, convertSealPage)
 		}
 		k.key = make([]byte, keyfile.KeyBytes)
 		rand.Read(k.key)

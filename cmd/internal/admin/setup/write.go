@@ -210,9 +210,8 @@ func (a *Answers) reportKept(out io.Writer, newToken bool) {
 		fmt.Fprint(out, "\nThe machine already had this token, and a token works only once. Before you evict the "+
 			"agent, check on a member\nthat the token is unused:\n\n  countersign token list\n")
 	case a.ReplaceToken:
-		fmt.Fprint(out, "\nA running agent that was evicted or banned now joins again. Any other keeps its ID and "+
-			"labels while it runs.\nEvict it on a member before the token expires: "+
-			"docs/operate/agents.md#join-an-agent-again\n")
+		fmt.Fprint(out, "\nA running agent now joins again if the token was created with --replace, or if the agent "+
+			"was evicted or banned.\nAny other keeps its ID and labels: docs/operate/agents.md#join-an-agent-again\n")
 	case a.TokenFile != "" && a.Role == RoleAgent: // "token create" has just advised an eviction
 		fmt.Fprintln(out, "This machine has already joined, so the token was not used. Do not evict its agent.\n"+
 			"To relabel or rejoin the machine, use --replace-token instead of --ensure")

@@ -76,6 +76,11 @@ func (d *Domain) writeRecords(ctx context.Context, agent *config.Agent) error {
 	}
 	defer conn.Close()
 
+	// Nobody rolls a development CA back, and its files may need the newest features.
+	if _, err := adminv1.NewUpgradesClient(conn).FinishUpgrade(ctx, &adminv1.FinishUpgradeRequest{}); err != nil {
+		return fmt.Errorf("raising the feature level: %w", api.FromStatus(err))
+	}
+
 	c := adminv1.NewAdminClient(conn)
 	if d.Files != nil {
 		err = d.applyFiles(ctx, conn)
