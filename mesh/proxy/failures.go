@@ -53,7 +53,10 @@ func (c *conn) countFailure(peer string, port uint16, reason string) {
 }
 
 // handshakeFailure returns the reason to report for the error of an outbound handshake.
-func handshakeFailure(err error) string {
+func (to destination) handshakeFailure(err error) string {
+	if to.turnedAway(err) {
+		return identity.FailedHandshake + ": the destination's program is down, or its proxy is not ready"
+	}
 	if other, ok := errors.AsType[otherIDError](err); ok && len(other.shown.String()) <= maxOtherID {
 		return identity.FailedOtherID + other.shown.String()
 	}

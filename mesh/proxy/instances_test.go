@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -125,6 +126,19 @@ func TestRouteReportsACallThatNoInstanceTook(t *testing.T) {
 		r.wantRefusal(nil)
 		r.awaitFailure(db, web, identity.FailedUnreachable)
 	}
+}
+
+func TestCallerReportsThatItWasTurnedAway(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	caller := w.callerOf(w.program.Addr().String(), db, Limits{})
+	caller.attempt()
+
+	destination := w.accepted()
+	wantText(t, destination, "\x16\x03") // an earlier reset could fail the dial instead
+	destination.SetLinger(0)
+	destination.Close()
+	caller.awaitFlow(func(f identity.Flow) bool { return strings.Contains(f.Reason, "program is down") })
 }
 
 func TestRouteKeepsItsHostAsServerName(t *testing.T) {

@@ -164,7 +164,7 @@ func (c *conn) connect(to destination, dials chan struct{}) (_ *secure, reached 
 	}
 	if err != nil {
 		to.call.handshakeFailed(err)
-		c.countCallFailure(to, handshakeFailure(err), err)
+		c.countCallFailure(to, to.handshakeFailure(err), err)
 		c.row.add(func(s *ServiceStats) { s.HandshakeFailures++ })
 		c.logOutbound("could not verify the destination's identity", to, err,
 			to.handshakeHint(err)+c.p.largeHelloHint(err))
@@ -183,6 +183,12 @@ const notFederatedHint = "this workload has no bundle of the peer's trust domain
 const meshOptionHint = "To call a pod in the mesh, add the option mesh to the route, or mesh=SERVICE.NAMESPACE:PORT " +
 	"if the address is a gateway"
 
+// turnedAway reports whether a handshake has failed as it does when an inbound proxy refuses before the handshake. That
+// proxy does not learn who has called, so only the caller can report the call.
+func (to destination) turnedAway(err error) bool {
+	return to.serverName == "" && errors.Is(err, syscall.ECONNRESET)
+}
+
 // handshakeHint says what to check after a failed handshake.
 func (to destination) handshakeHint(err error) string {
 	_, plaintext := errors.AsType[tls.RecordHeaderError](err)
@@ -192,7 +198,7 @@ func (to destination) handshakeHint(err error) string {
 			"the SVID at that address"
 	case errors.Is(err, errNotFederated):
 		return notFederatedHint
-	case to.serverName == "" && errors.Is(err, syscall.ECONNRESET):
+	case to.turnedAway(err):
 		return "an inbound proxy resets connections while it is not ready, or while its program is down. See the log " +
 			"of the destination's proxy. " + meshOptionHint
 	case to.serverName == "":
