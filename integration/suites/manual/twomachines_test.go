@@ -60,7 +60,7 @@ func TestTwoMachines(t *testing.T) {
 	f.build("ca-1")
 	f.run("ca-1", "dpkg -i /packages/old/*.deb")
 	start := strings.Replace(f.blocksOf(twoMachinesPage, "Start the member")[0], "--start", "--start --wait 2s", 1)
-	f.await("admin", "("+asTyped(start)+"\ntrue) 2>&1 | grep 'is already running at'")
+	f.await("admin", "("+start+" || true) 2>&1 | grep 'is already running at'")
 	f.blockFails(start, "stopped and disabled")
 	f.fails("ca-1", "systemctl is-enabled countersign", "disabled")
 	f.fails("ca-1", "systemctl is-enabled countersign-check.timer", "disabled")

@@ -137,8 +137,12 @@ func TestJoinNeedsOnlyItsTokenAndAddress(t *testing.T) {
 
 		s.TrustDomain = ""
 		s.fails("--trust-domain is required") // the token of a cluster below feature level 11
-		if _, err := piping(t, s.Answers, text); err != nil {
+		result, err := piping(t, s.Answers, text)
+		if err != nil {
 			t.Fatalf("%s: %v", name, err)
+		}
+		if told := strings.Contains(fmt.Sprint(result.Next), "saves no backups"); told != (c.clusterKey == "") {
+			t.Errorf("%s: next = %q, want a step about missing backups only without a key", name, result.Next)
 		}
 		if got := s.config(); got.TrustDomain != "token.example" || got.Backup.Dir != c.wantDir {
 			t.Errorf("%s: got %s with backups in %q, want token.example and %q",

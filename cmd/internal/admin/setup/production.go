@@ -199,6 +199,10 @@ func (a *Answers) adviseNext(out io.Writer) {
 	} else {
 		a.adviseOfBackupKey()
 	}
+	if a.Role == RoleJoin && !a.found.configured && !a.hasSchedule() && !a.NoBackups {
+		a.result.Next = append(a.result.Next, "This member saves no backups. To schedule them, follow "+
+			"docs/operate/backup.md#on-a-schedule")
+	}
 	if len(a.result.Next) > 0 {
 		fmt.Fprintln(out, "\nLeft for you to do:")
 	}
