@@ -28,7 +28,7 @@ type Options struct {
 	Prefix    string // of all names; its last slash is optional
 	Namespace string // of manifests that name none
 	Name      string // of a single answer of Vault, which holds no path
-	// Nested says that a secret whose fields are all objects is really one secret, and not a folder.
+	// Nested says that a secret with objects among its fields is really one secret, and not a folder.
 	Nested bool
 }
 

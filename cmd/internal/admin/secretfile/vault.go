@@ -66,9 +66,9 @@ func (p *parser) path(at *yaml.Node, path string, n *yaml.Node) {
 		return
 	}
 	// An answer of Vault is one secret, whatever its fields are.
-	if !isAnswer && !p.Nested && hasOnlyObjects(data) {
-		p.bad(at, "all fields of %s are objects, so it may be a folder in a nested export. Export each secret under "+
-			"its full path (docs/secrets/secrets.md#export-secrets-from-vault). If it really is one secret, add "+
+	if !isAnswer && !p.Nested && mayBeFolder(path, data) {
+		p.bad(at, "%s has fields that are objects, so it may be a directory in a nested export. Export each secret "+
+			"under its full path (docs/secrets/secrets.md#export-secrets-from-vault). If it really is one secret, add "+
 			"--accept %s", name, warning.NestedSecret)
 		return
 	}
@@ -96,14 +96,17 @@ func (p *parser) path(at *yaml.Node, path string, n *yaml.Node) {
 	p.add(at, name, bytes.TrimSuffix(value.Bytes(), []byte("\n")), expires)
 }
 
-// hasOnlyObjects reports whether an object has fields, and all of them are objects.
-func hasOnlyObjects(n *yaml.Node) bool {
-	for _, value := range pairs(n) {
-		if value.Kind != yaml.MappingNode {
-			return false
-		}
+// mayBeFolder reports whether the objects among a secret's fields may be other secrets, which the policies for their
+// own names would no longer cover. In Vault a path can be both a secret and a directory, so a plain field beside them
+// proves nothing. Only a path with a slash shows that the export spells directories out, and does not nest them.
+func mayBeFolder(path string, data *yaml.Node) bool {
+	var hasObject, hasPlain bool
+	for _, value := range pairs(data) {
+		hasObject = hasObject || value.Kind == yaml.MappingNode
+		hasPlain = hasPlain || value.Kind != yaml.MappingNode
 	}
-	return hasEntries(n)
+	isFullPath := strings.Contains(path, "/")
+	return hasObject && !(hasPlain && isFullPath)
 }
 
 // metadata returns when the version in an answer expires, and whether to import it. It notes what is not kept.
