@@ -23,9 +23,9 @@ func (a *admin) secretRollback() *cobra.Command {
 	cmd := a.declare(a.namesSecret(&cobra.Command{
 		Use: "rollback NAME", Short: "Store the value of an earlier version as a new version",
 		Long: `Store the value of an earlier version as a new version. The command never shows the value, but its reads
-are audited. The new version keeps the earlier one's expiry, unless you give --ttl. If the earlier one has none, it keeps
-the lifetime of the newest version, like a put. An expired or destroyed version
-cannot be restored. If somebody stores another version meanwhile, the command fails and changes nothing.`,
+are audited. The new version keeps the earlier one's expiry, unless you give --ttl. If only the newest version
+expires, you must give --ttl. An expired or destroyed version cannot be restored. If somebody stores another version
+meanwhile, the command fails and changes nothing.`,
 		Example: "  countersign secret rollback shop/db-password --version 3",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := cmp.Or(checkVersion(cmd, version), checkSecretTTL(ttl)); err != nil {
@@ -55,8 +55,7 @@ cannot be restored. If somebody stores another version meanwhile, the command fa
 	return cmd
 }
 
-// rollBackSecret stores a version's value again. If ttl is nil, it keeps that version's expiry. If that version
-// has none, the member keeps the lifetime of the newest one, as for a put.
+// rollBackSecret stores a version's value again. If ttl is nil, it keeps that version's expiry.
 func rollBackSecret(ctx context.Context, cmd *cobra.Command, conn grpc.ClientConnInterface, to *secretv1.GetRequest,
 	ttl *time.Duration) (*secretv1.PutResponse, error) {
 	c := adminv1.NewSecretsClient(conn)
@@ -73,6 +72,14 @@ func rollBackSecret(ctx context.Context, cmd *cobra.Command, conn grpc.ClientCon
 		return nil, err
 	}
 	defer clear(earlier.Value)
+
+	// The newest version's expiry may be a part of the mistake, or a limit that somebody has set since on purpose.
+	if ttl == nil && earlier.ExpiresAt == nil && newest.GetExpiresAt() != nil {
+		return nil, fmt.Errorf("%w: version %d of secret %s never expires, but the newest version has an expiry. "+
+			"Add --ttl 0 to restore it without an expiry, or give --ttl a lifetime",
+			identity.ErrPrecondition, to.Version, to.Name)
+	}
+
 	req := &secretv1.PutRequest{Name: to.Name, Value: earlier.Value, IfVersion: new(newest.GetVersion())}
 	if err := checkFields(ctx, cmd, c, req); err != nil {
 		return nil, err
