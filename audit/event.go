@@ -110,6 +110,10 @@ const (
 	partKey     = "part"      // as in "2 of 3"
 )
 
+// ChangedHeadersKey is the detail that names the headers whose values a change of an intention has replaced. The
+// versions do not show that, because they have no values.
+const ChangedHeadersKey = "changed_headers"
+
 // Detail is an additional attribute of an event.
 type Detail struct{ Key, Value string }
 

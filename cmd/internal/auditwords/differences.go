@@ -42,6 +42,10 @@ func Differences(e *audit.Event) []string {
 		}
 	}
 
+	if names := e.Details.Get(audit.ChangedHeadersKey); names != "" {
+		differences = append(differences, "http: changed the value of "+Quote(names))
+	}
+
 	switch {
 	case len(after.redacted) > 0:
 		return append(differences, "(cannot compare all of "+Quote(strings.Join(after.redacted, ","))+")")

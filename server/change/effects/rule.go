@@ -48,17 +48,22 @@ func traffic(r *identity.Intention) string {
 		text += " on port " + strings.ReplaceAll(strings.Trim(fmt.Sprint(r.Ports), "[]"), " ", ", ")
 	}
 	var requests []string
-	for _, m := range r.HTTP {
-		m.Headers = slices.Clone(m.Headers)
-		for i := range m.Headers {
-			m.Headers[i].Value = "" // a refusal's text reaches the audit log, which holds no values of headers
-		}
+	matches, _ := intention.HideHeaderValues(r.HTTP)
+	for _, m := range matches {
 		requests = append(requests, m.String())
 	}
 	if len(requests) > 0 {
 		text += " for " + Some(requests)
 	}
 	return text
+}
+
+// otherValues completes a comparison of two rules whose traffic reads the same, because it hides their headers' values.
+func otherValues(old, r *identity.Intention) string {
+	if names := intention.ChangedHeaders(old, r); len(names) > 0 {
+		return ", with another value of " + Some(names)
+	}
+	return ""
 }
 
 func ruleName(r *identity.Intention) string {
@@ -97,8 +102,7 @@ func (p *plan) changeRule(old, r *identity.Intention) {
 		p.gain("%s are allowed, unless an intention denies them", traffic(r))
 		if old != nil {
 			p.warn(Widens, warning.AllowWidened, "this intention allows more than before. It now allows %s, and "+
-				"previously was %s", traffic(r),
-				p.summary(old))
+				"previously was %s%s", traffic(r), p.summary(old), otherValues(old, r))
 		}
 	} else if p.enforces(r, identity.Allow) && endsBefore(old.ExpiresAt, r.ExpiresAt) {
 		p.gain("%s stay allowed beyond %s", traffic(r), date(old.ExpiresAt))
@@ -145,7 +149,7 @@ func (p *plan) summary(r *identity.Intention) string {
 // endAllow judges an allow that is deleted (r is nil), or that no longer allows all that it did.
 func (p *plan) endAllow(old, r *identity.Intention) {
 	if p.enforces(r, identity.Allow) {
-		p.lose("this intention allowed %s, and now allows only %s", traffic(old), traffic(r))
+		p.lose("this intention allowed %s, and now allows only %s%s", traffic(old), traffic(r), otherValues(old, r))
 		return
 	}
 	p.lose("%s are no longer allowed by this intention", traffic(old))

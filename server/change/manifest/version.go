@@ -2,13 +2,13 @@ package manifest
 
 import (
 	"encoding/json"
-	"regexp"
 	"slices"
 	"strings"
 
 	"countersign.io/countersign/api/pubkeys"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/telemetry/redact"
+	"countersign.io/countersign/mesh/intention"
 )
 
 // A version is a file with one record, as one line of JSON. The audit log keeps the versions before and after a change,
@@ -17,10 +17,6 @@ import (
 // redactedKey lists the fields of a version whose values are incomplete. Read does not know this key, so nobody applies
 // such a version by mistake.
 const redactedKey = "redacted"
-
-// credentialHeader matches the names of headers such as x-api-key. An intention may have their values, although it
-// should not.
-var credentialHeader = regexp.MustCompile(`auth|cookie|credential|jwt|key|pass|secret|session|signature|token`)
 
 // Version returns the version of a stored record. It is empty for nil, and for a type that is not among Kinds.
 func Version(record any) string {
@@ -105,16 +101,9 @@ func removeCredentials(record any) (fields []string) {
 	case *identity.Federation:
 		url("url", &r.URL)
 	case *identity.Intention:
-		r.HTTP = slices.Clone(r.HTTP)
-		for i := range r.HTTP {
-			headers := slices.Clone(r.HTTP[i].Headers)
-			for j, h := range headers {
-				if h.Value != "" && credentialHeader.MatchString(strings.ToLower(h.Name)) {
-					// An empty value would match every value.
-					headers[j].Value, fields = "[redacted]", append(fields, "http")
-				}
-			}
-			r.HTTP[i].Headers = headers
+		var hidden bool
+		if r.HTTP, hidden = intention.HideHeaderValues(r.HTTP); hidden {
+			fields = append(fields, "http")
 		}
 	}
 	return fields

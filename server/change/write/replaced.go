@@ -6,6 +6,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/server/change/manifest"
 )
 
@@ -20,6 +21,13 @@ func (p *Path) describe(c *Change, stored any) audit.Details {
 	}
 	if after := manifest.Version(stored); after != "" {
 		details = append(details, audit.Detail{Key: audit.AfterKey, Value: after})
+	}
+
+	old, _ := c.Old.(*identity.Intention)
+	if next, _ := stored.(*identity.Intention); old != nil && next != nil {
+		if names := intention.ChangedHeaders(old, next); len(names) > 0 {
+			details = append(details, audit.Detail{Key: audit.ChangedHeadersKey, Value: strings.Join(names, " ")})
+		}
 	}
 	return details
 }
