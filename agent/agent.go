@@ -172,6 +172,8 @@ type Agent struct {
 	connected         retry.Signal  // there is a new session
 	ownSooner         retry.Signal  // the renewal of the agent's own SVID was moved forward
 	loaded            chan struct{} // closed once the state dir has been read: callers wait for it
+
+	takesUnknownNames atomic.Bool // as the last State from a member says
 }
 
 // New checks the configuration and starts nothing. Every fault is in the error.

@@ -93,8 +93,16 @@ func identify(ctx context.Context, attest attestor.Func) (*attestor.Workload, er
 // find returns the workload with a live identity. A stream is attached to it before anything is read from it, so that
 // no change is missed.
 func (a *Agent) find(ctx context.Context, wl *attestor.Workload, s *cache.Stream) (*cache.Workload, error) {
+	// Below feature level 11, a member may ignore that a name is unknown, and so give a secret that the name is denied.
+	if wl.Unanswered != nil && !a.takesUnknownNames.Load() {
+		return nil, wl.Unanswered
+	}
+
 	for try := 0; ; try++ {
 		w, err := a.fetch(ctx, wl, outdatedRetries)
+		if wl.Unanswered != nil && err != nil && !fault.Transient(err) {
+			return nil, wl.Unanswered // an entry may need the name, and a refusal would make the caller drop what it has
+		}
 		if err != nil || s == nil {
 			return w, err
 		}

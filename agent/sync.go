@@ -69,6 +69,7 @@ func (a *Agent) receive(s *syncStream) error {
 func (a *Agent) handle(s *syncStream, m *nodev1.SyncResponse) error {
 	switch {
 	case m.GetState() != nil:
+		a.takesUnknownNames.Store(m.GetState().GetTakesUnknownNames())
 		if b := m.GetState().GetBundles(); b != nil {
 			stale, err := a.applyBundles(b)
 			if err != nil {

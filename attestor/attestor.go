@@ -30,6 +30,7 @@
 package attestor
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
@@ -104,6 +105,9 @@ type Workload struct {
 	ContainerID string // may be empty
 	// Evidence belongs to the caller of Attest, which calls Wipe as soon as it has used the token.
 	Evidence identity.Evidence
+	// Unanswered is set if a name is identity.UnknownName because the name service has failed, and not because it knows
+	// none. It wraps identity.ErrUnavailable.
+	Unanswered error
 }
 
 // Wipe zeroes the token and drops it. The rest of the Workload remains good.
@@ -233,12 +237,12 @@ func (a *Attestor) collect(ctx context.Context, p *Peer) (*Workload, error) {
 	if err != nil {
 		return nil, err
 	}
+	w := &Workload{PodUID: place.PodUID, ContainerID: place.ContainerID}
 	if place.PodUID == "" {
-		if err := a.addDirectoryNames(ctx, p, &seen); err != nil {
+		if w.Unanswered, err = a.addDirectoryNames(ctx, p, &seen); err != nil {
 			return nil, err
 		}
 	}
-	w := &Workload{PodUID: place.PodUID, ContainerID: place.ContainerID}
 	w.Evidence.Token = seen.token
 	if place.PodUID != "" {
 		uid, err := tokenPodUID(seen.token)
@@ -260,17 +264,17 @@ func (a *Attestor) collect(ctx context.Context, p *Peer) (*Workload, error) {
 }
 
 // addDirectoryNames asks the name service for the names that the findings lack.
-func (a *Attestor) addDirectoryNames(ctx context.Context, p *Peer, s *findings) error {
+func (a *Attestor) addDirectoryNames(ctx context.Context, p *Peer, s *findings) (unanswered, err error) {
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.Timeout)
 	defer cancel()
-	err := a.directory.addNames(ctx, p, s)
-	if err != nil { // no member hears of this caller, so the agent's log is the only record
+	unanswered, err = a.directory.addNames(ctx, p, s)
+	if why := cmp.Or(err, unanswered); why != nil { // no member hears the cause, so the agent's log is the only record
 		a.warnings.Do(func() {
-			a.cfg.Log.Warn("rejected a caller because its user or group could not be looked up",
-				"pid", p.pid, "uid", p.uid, "error", err)
+			a.cfg.Log.Warn("cannot look up the name of a caller's user or group",
+				"pid", p.pid, "uid", p.uid, "error", why)
 		})
 	}
-	return err
+	return unanswered, err
 }
 
 // containerSelectors returns the docker: selectors of a caller outside pods.

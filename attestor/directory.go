@@ -28,7 +28,16 @@ type directory struct {
 }
 
 // processNames is what the name service has said about one process. It is immutable once it is stored.
-type processNames map[nameKey]name
+type processNames map[nameKey]answer
+
+// answer is the outcome of one lookup.
+type answer struct {
+	name
+	failure error // the name service has never answered this question for the process
+}
+
+// failureTTL is how long a process goes without a lookup after one has failed. Each may keep it waiting for seconds.
+const failureTTL = 15 * time.Second
 
 func newDirectory(now func() time.Time) (directory, error) {
 	known, err := lru.New[process, processNames](maxPrograms)
@@ -38,8 +47,9 @@ func newDirectory(now func() time.Time) (directory, error) {
 	return directory{lookup: nameservice.New().Name, now: now, known: known}, nil
 }
 
-// addNames completes the findings of a plain process with the names that only the name service has.
-func (d directory) addNames(ctx context.Context, p *Peer, s *findings) error {
+// addNames completes the findings of a plain process with the names that only the name service has, or with
+// identity.UnknownName. For unanswered, see Workload.Unanswered.
+func (d directory) addNames(ctx context.Context, p *Peer, s *findings) (unanswered, err error) {
 	var missing []nameKey
 	if s.user == "" {
 		missing = append(missing, nameKey{id: p.uid})
@@ -53,28 +63,31 @@ func (d directory) addNames(ctx context.Context, p *Peer, s *findings) error {
 		}
 	}
 	if len(missing) == 0 {
-		return nil
+		return nil, nil
 	}
 
-	found, err := d.namesOf(ctx, p, missing)
-	if err != nil {
-		return err
-	}
-
-	s.user = cmp.Or(s.user, found[nameKey{id: p.uid}].value)
-	s.group = cmp.Or(s.group, found[nameKey{group: true, id: p.gid}].value)
-	for gid, inFile := range s.groups {
-		s.groups[gid] = cmp.Or(inFile, found[nameKey{group: true, id: gid}].value)
-	}
-	return nil
-}
-
-// namesOf returns the names of a process's numbers.
-func (d directory) namesOf(ctx context.Context, p *Peer, keys []nameKey) (processNames, error) {
 	// The host's directory does not know a container's users, and its outage must not stop every container.
 	if inContainer, err := inOtherContainer(p); inContainer || err != nil {
 		return nil, err
 	}
+	found, err := d.namesOf(ctx, p, missing)
+	if err != nil {
+		return nil, err
+	}
+
+	s.user = cmp.Or(s.user, found[nameKey{id: p.uid}].value, identity.UnknownName)
+	s.group = cmp.Or(s.group, found[nameKey{group: true, id: p.gid}].value, identity.UnknownName)
+	for gid, inFile := range s.groups {
+		s.groups[gid] = cmp.Or(inFile, found[nameKey{group: true, id: gid}].value, identity.UnknownName)
+	}
+	for _, key := range missing {
+		unanswered = cmp.Or(unanswered, found[key].failure)
+	}
+	return unanswered, nil
+}
+
+// namesOf returns the names of a process's numbers.
+func (d directory) namesOf(ctx context.Context, p *Peer, keys []nameKey) (processNames, error) {
 	proc, _, err := p.lineage()
 	if err != nil {
 		return nil, err
@@ -87,36 +100,49 @@ func (d directory) namesOf(ctx context.Context, p *Peer, keys []nameKey) (proces
 		maps.Copy(found, *held)
 	}
 
-	// The answers before a failure are kept too, so that a caller with many groups gets further at each attempt.
-	err = d.update(ctx, found, keys)
+	d.update(ctx, found, keys)
 	d.known.Add(proc, found)
 	p.names.Store(&found)
-	return found, err
+	return found, nil
 }
 
-// update looks up the numbers that have no name in found.
-//
-// If the name service fails, a new process gets an error and not an identity with fewer selectors. A process that has
-// been attested without the name stays as it is, because an error would let its SVID expire.
-func (d directory) update(ctx context.Context, found processNames, keys []nameKey) error {
+// update looks up the numbers that have no name in found. It asks nothing more after a failure, so that a name service
+// that hangs costs one timeout. A process that was once told that a number has no name stays as it is.
+func (d directory) update(ctx context.Context, found processNames, keys []nameKey) {
+	var failure error
 	for _, key := range keys {
-		last, answered := found[key]
-		recentlyAnswered := answered && d.now().Sub(last.at) < nameTTL
-		if last.value != "" || recentlyAnswered {
+		last, asked := found[key]
+		ttl := nameTTL
+		if last.failure != nil {
+			ttl = failureTTL
+		}
+		isRecent := asked && d.now().Sub(last.at) < ttl
+		if last.value != "" || isRecent {
 			continue
 		}
 
-		db := nameservice.Users
-		if key.group {
-			db = nameservice.Groups
+		var next answer
+		if failure == nil {
+			next.value, failure = d.ask(ctx, key)
 		}
-		value, err := d.lookup(ctx, db, key.id)
-		failed := err != nil && !errors.Is(err, nameservice.ErrNotFound)
-		if failed && !answered {
-			return fmt.Errorf("%w: cannot look up the name of the caller's user or group: %v. Check the machine's "+
-				"connection to its directory", identity.ErrUnavailable, err)
+		if !asked || last.failure != nil {
+			next.failure = failure
 		}
-		found[key] = name{value, d.now()}
+		next.at = d.now()
+		found[key] = next
 	}
-	return nil
+}
+
+// ask returns no name and no error if the name service does not know the number.
+func (d directory) ask(ctx context.Context, key nameKey) (string, error) {
+	db := nameservice.Users
+	if key.group {
+		db = nameservice.Groups
+	}
+	value, err := d.lookup(ctx, db, key.id)
+	if err != nil && !errors.Is(err, nameservice.ErrNotFound) {
+		return "", fmt.Errorf("%w: cannot look up the name of the caller's user or group: %v. Check the machine's "+
+			"connection to its directory", identity.ErrUnavailable, err)
+	}
+	return value, nil
 }

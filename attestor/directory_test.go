@@ -18,8 +18,12 @@ func TestNamesFromADirectory(t *testing.T) {
 	now := time.Now()
 	a := newAttestor(t, Config{Now: func() time.Time { return now }})
 	var answer string
+	var lookups int
 	var failure error
-	a.directory.lookup = func(context.Context, nameservice.Database, uint32) (string, error) { return answer, failure }
+	a.directory.lookup = func(context.Context, nameservice.Database, uint32) (string, error) {
+		lookups++
+		return answer, failure
+	}
 
 	// The peers get numbers that no file of the machine has.
 	newPeer := func() *Peer {
@@ -27,6 +31,7 @@ func TestNamesFromADirectory(t *testing.T) {
 		p.uid, p.gid = 61999, 61999
 		return p
 	}
+	var waiting *Peer
 	expect := func(what string, p *Peer, want string) {
 		t.Helper()
 		w, err := a.Attest(t.Context(), p)
@@ -36,9 +41,9 @@ func TestNamesFromADirectory(t *testing.T) {
 		got := slices.DeleteFunc(w.Evidence.Selectors, func(s identity.Selector) bool {
 			return s.Name() != "unix:user" && s.Name() != "unix:group"
 		})
-		var wanted []identity.Selector
-		if want != "" {
-			wanted = append(wanted, identity.Selector("unix:group:"+want), identity.Selector("unix:user:"+want))
+		wanted := []identity.Selector{identity.Selector("unix:group:" + want), identity.Selector("unix:user:" + want)}
+		if isUnanswered := errors.Is(w.Unanswered, identity.ErrUnavailable); isUnanswered != (p == waiting) {
+			t.Errorf("%s: Unanswered = %v, want one only if the process never got an answer", what, w.Unanswered)
 		}
 		if !slices.Equal(got, wanted) {
 			t.Errorf("%s: names = %q, want %q", what, got, wanted)
@@ -52,17 +57,21 @@ func TestNamesFromADirectory(t *testing.T) {
 	now = now.Add(2 * nameTTL)
 	answer, failure = "", errors.New("the name service did not answer in time")
 	expect("the same process while the directory hangs", first, "pay")
-	if w, err := a.Attest(t.Context(), second); !errors.Is(err, identity.ErrUnavailable) {
-		t.Errorf("a new process while the directory hangs: Attest = %+v, %v, want Unavailable", w, err)
+	waiting, lookups = second, 0
+	expect("a new process while the directory hangs", second, identity.UnknownName)
+	expect("its next call", second, identity.UnknownName)
+	if lookups != 1 {
+		t.Errorf("the process has waited for %d lookups, want 1", lookups)
 	}
 
+	now, waiting = now.Add(failureTTL), nil
 	failure = nameservice.ErrNotFound
 	expect("the same process while the directory is down", first, "pay")
-	expect("a new process while the directory is down", second, "")
+	expect("a new process while the directory is down", second, identity.UnknownName)
 
 	now = now.Add(2 * nameTTL)
 	failure = errors.New("the name service did not answer in time")
-	expect("a process that had no name, while the directory hangs", second, "")
+	expect("a process that had no name, while the directory hangs", second, identity.UnknownName)
 
 	a.directory.known.Purge()
 	expect("an open connection, after other processes have filled the cache", first, "pay")
@@ -96,8 +105,11 @@ func TestHangingDirectoryStopsNoContainer(t *testing.T) {
 		t.Cleanup(func() { dir.Close() })
 
 		p := &Peer{pid: os.Getpid(), uid: 10001, gid: 10001, pidfd: -1, dir: int(dir.Fd())}
-		if err := a.directory.addNames(t.Context(), p, &findings{}); !errors.Is(err, want) {
-			t.Errorf("in %s: addNames = %v, want %v", cgroup, err, want)
+		var seen findings
+		unanswered, err := a.directory.addNames(t.Context(), p, &seen)
+		if err != nil || !errors.Is(unanswered, want) || (seen.user == identity.UnknownName) != (want != nil) {
+			t.Errorf("in %s: addNames = %v, %v with the user %q, want %v, and an unknown name only with an error",
+				cgroup, unanswered, err, seen.user, want)
 		}
 	}
 }

@@ -70,6 +70,15 @@ func (s *Store) Match(sel []identity.Selector) []*identity.Entry {
 	return s.dropExcluded(entryset.OldestFirst(found), sel)
 }
 
+// MatchUnknownNames returns the entries that need the name of a user or a group, and that may match a process with
+// these selectors (sorted), some of whose names are identity.UnknownName. Expired ones are among them, as for Match.
+func (s *Store) MatchUnknownNames(sel []identity.Selector) []*identity.Entry {
+	s.mu.RLock()
+	found := s.view.entries.MatchUnknownNames(sel)
+	s.mu.RUnlock()
+	return entryset.OldestFirst(found)
+}
+
 // FactsMatter reports whether an entry could match a workload with these selectors, if its labels or owner were known.
 func (s *Store) FactsMatter(sel []identity.Selector) bool {
 	s.mu.RLock()

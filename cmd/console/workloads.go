@@ -53,7 +53,7 @@ func workloadName(selectors []string) string {
 	} else if program := value("unix:path"); program != "" {
 		name = path.Base(program)
 	}
-	if user := value("unix:user"); user != "" {
+	if user := value("unix:user"); user != "" && user != identity.UnknownName {
 		return name + " of user " + user
 	} else if uid := value("unix:uid"); uid != "" {
 		return name + " of uid " + uid

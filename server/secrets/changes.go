@@ -237,17 +237,22 @@ func (x *watchers) all() (out []*watcher) {
 
 // Apply wakes the watchers that the changes concern, and ends the streams of agents that are no longer served.
 func (s *Service) Apply(changes []identity.Change) {
-	recheck := false
+	recheck, everyName := false, false
 	for _, c := range changes {
 		recheck = recheck || c.Reset || c.AgentGone || c.Bundle || c.KubeCluster != "" || c.Revocation != ""
 		switch {
 		case c.Reset:
-			s.watchers.notify(secret.Root)
+			everyName = true
+		case c.OldEntry != nil || c.NewEntry != nil:
+			everyName = everyName || s.mayDenyByName(c.OldEntry) || s.mayDenyByName(c.NewEntry)
 		case c.Secret != "":
 			s.watchers.notify(c.Secret)
 		case c.SecretPolicy != "":
 			s.watchers.notify(c.SecretPolicy)
 		}
+	}
+	if everyName {
+		s.watchers.notify(secret.Root)
 	}
 	if !recheck {
 		return

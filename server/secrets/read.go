@@ -119,6 +119,9 @@ func (s *Service) Authorize(p Principal, name string, c secret.Capability) (Gran
 	if err := p.checkRestriction(name, d); err != nil {
 		return Grant{}, err
 	}
+	if err := s.CheckUnknownNames(p.Selectors, name, c); err != nil {
+		return Grant{}, err
+	}
 	return Grant{Principal: p, Name: name, Capability: c, ID: d.ID, Policy: d.Policy.Key(), Revision: d.Revision}, nil
 }
 
@@ -346,14 +349,16 @@ func (s *Service) List(ctx context.Context, p Principal, prefix, after string) (
 	if _, err := s.Record(ctx, g, audit.ListSecrets); err != nil {
 		return nil, err
 	}
-	out := &secretv1.ListResponse{}
+	out, possible := &secretv1.ListResponse{}, s.possibleEntries(p.Selectors)
 	for more := true; more && ctx.Err() == nil; more = after != "" {
 		var page []string
 		if page, after, err = s.cfg.State.SecretNames(prefix, after, listPage+1); err != nil {
 			return nil, err
 		}
 		for _, name := range page {
-			if d := s.decide(p.IDs, name, secret.List); !d.Allowed || p.checkRestriction(name, d) != nil {
+			d := s.decide(p.IDs, name, secret.List)
+			if !d.Allowed || p.checkRestriction(name, d) != nil ||
+				s.checkPossibleEntries(p.Selectors, possible, name, secret.List) != nil {
 				continue
 			}
 			if len(out.Names) == listPage { // the store's own cursor could be a hidden name

@@ -113,6 +113,7 @@ type Grant struct {
 type State interface {
 	state.Reader
 	writer
+	MatchUnknownNames(sel []identity.Selector) []*identity.Entry
 	Secret(name string) (*secret.Secret, error)
 	SealedSecret(name string, version uint64) (*secret.Sealed, error)
 	Secrets(prefix, after string, limit int) (page []*secret.Secret, next string, err error)

@@ -19,11 +19,14 @@ type Set struct {
 	tree  *node
 	facts *factIndex
 	names *nameIndex
+	named *node // the entries that need the name of a user or a group, without the selectors for those names
 }
 
 // New returns an empty set.
 func New() *Set {
-	return &Set{byID: make(map[string]Packed), tree: newTree(), facts: newFactIndex(), names: newNameIndex()}
+	return &Set{
+		byID: make(map[string]Packed), tree: newTree(), facts: newFactIndex(), names: newNameIndex(), named: newTree(),
+	}
 }
 
 // Len is the number of entries.
@@ -36,6 +39,9 @@ func (x *Set) Add(created uint64, e *identity.Entry) {
 	x.tree.insert(p, nil)
 	x.facts.insert(e)
 	x.names.insert(p)
+	if e.NeedsAccountName() {
+		x.named.insert(withoutAccountNames(e), nil)
+	}
 }
 
 // Remove removes the entry with the ID and returns it; nil if there is none.
@@ -49,6 +55,9 @@ func (x *Set) Remove(id string) *identity.Entry {
 	x.tree.remove(p)
 	x.facts.remove(e)
 	x.names.remove(p)
+	if e.NeedsAccountName() {
+		x.named.remove(withoutAccountNames(e))
+	}
 	return e
 }
 

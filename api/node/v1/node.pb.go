@@ -1346,14 +1346,15 @@ type State struct {
 	// The name of this agent or pod, which a Proof must sign.
 	Holder string `protobuf:"bytes,3,opt,name=holder,proto3" json:"holder,omitempty"`
 	// takes_rereads, takes_pods, sends_revocations and gives_turns are always set: see package capability.
-	TakesRereads     bool   `protobuf:"varint,4,opt,name=takes_rereads,json=takesRereads,proto3" json:"takes_rereads,omitempty"`             // the member accepts a Report whose traffic is all of the kind "reread"
-	TakesPods        bool   `protobuf:"varint,5,opt,name=takes_pods,json=takesPods,proto3" json:"takes_pods,omitempty"`                      // every member accepts Evidence that has a pod and no token
-	AgentTag         uint32 `protobuf:"fixed32,6,opt,name=agent_tag,json=agentTag,proto3" json:"agent_tag,omitempty"`                        // what the serial numbers of this agent's workloads must name it by; 0: not told
-	SendsRevocations bool   `protobuf:"varint,7,opt,name=sends_revocations,json=sendsRevocations,proto3" json:"sends_revocations,omitempty"` // a first delta follows the stream's first State, even if it is empty
-	GivesTurns       bool   `protobuf:"varint,8,opt,name=gives_turns,json=givesTurns,proto3" json:"gives_turns,omitempty"`                   // while an Ack's uses name a tainted authority, your_turn follows when the member has room
-	YourTurn         bool   `protobuf:"varint,9,opt,name=your_turn,json=yourTurn,proto3" json:"your_turn,omitempty"`                         // replace the SVIDs under tainted authorities now
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	TakesRereads      bool   `protobuf:"varint,4,opt,name=takes_rereads,json=takesRereads,proto3" json:"takes_rereads,omitempty"`                   // the member accepts a Report whose traffic is all of the kind "reread"
+	TakesPods         bool   `protobuf:"varint,5,opt,name=takes_pods,json=takesPods,proto3" json:"takes_pods,omitempty"`                            // every member accepts Evidence that has a pod and no token
+	AgentTag          uint32 `protobuf:"fixed32,6,opt,name=agent_tag,json=agentTag,proto3" json:"agent_tag,omitempty"`                              // what the serial numbers of this agent's workloads must name it by; 0: not told
+	SendsRevocations  bool   `protobuf:"varint,7,opt,name=sends_revocations,json=sendsRevocations,proto3" json:"sends_revocations,omitempty"`       // a first delta follows the stream's first State, even if it is empty
+	GivesTurns        bool   `protobuf:"varint,8,opt,name=gives_turns,json=givesTurns,proto3" json:"gives_turns,omitempty"`                         // while an Ack's uses name a tainted authority, your_turn follows when the member has room
+	YourTurn          bool   `protobuf:"varint,9,opt,name=your_turn,json=yourTurn,proto3" json:"your_turn,omitempty"`                               // replace the SVIDs under tainted authorities now
+	TakesUnknownNames bool   `protobuf:"varint,10,opt,name=takes_unknown_names,json=takesUnknownNames,proto3" json:"takes_unknown_names,omitempty"` // every member counts the denies that identity.UnknownName may stand for
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *State) Reset() {
@@ -1445,6 +1446,13 @@ func (x *State) GetGivesTurns() bool {
 func (x *State) GetYourTurn() bool {
 	if x != nil {
 		return x.YourTurn
+	}
+	return false
+}
+
+func (x *State) GetTakesUnknownNames() bool {
+	if x != nil {
+		return x.TakesUnknownNames
 	}
 	return false
 }
@@ -2907,7 +2915,7 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\x10show_certificate\x18\a \x01(\v2$.countersign.node.v1.ShowCertificateH\x00R\x0fshowCertificateB\t\n" +
 	"\amessageB\n" +
 	"\n" +
-	"\b_current\"\xe7\x04\n" +
+	"\b_current\"\x97\x05\n" +
 	"\x05State\x12<\n" +
 	"\abundles\x18\x01 \x01(\v2\".countersign.node.v1.State.BundlesR\abundles\x12<\n" +
 	"\amembers\x18\x02 \x01(\v2\".countersign.node.v1.State.MembersR\amembers\x12\x16\n" +
@@ -2919,7 +2927,9 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\x11sends_revocations\x18\a \x01(\bR\x10sendsRevocations\x12\x1f\n" +
 	"\vgives_turns\x18\b \x01(\bR\n" +
 	"givesTurns\x12\x1b\n" +
-	"\tyour_turn\x18\t \x01(\bR\byourTurn\x1a\xbc\x01\n" +
+	"\tyour_turn\x18\t \x01(\bR\byourTurn\x12.\n" +
+	"\x13takes_unknown_names\x18\n" +
+	" \x01(\bR\x11takesUnknownNames\x1a\xbc\x01\n" +
 	"\aBundles\x121\n" +
 	"\x03own\x18\x01 \x01(\v2\x1f.countersign.workload.v1.BundleR\x03own\x12=\n" +
 	"\tfederated\x18\x02 \x03(\v2\x1f.countersign.workload.v1.BundleR\tfederated\x12%\n" +

@@ -15,9 +15,9 @@ func (h *hub) Apply(changes []identity.Change) {
 		h.outdatePods()
 	}
 	for _, c := range changes {
-		if c.Reset || c.Bundle || c.Members {
+		if c.Reset || c.Bundle || c.Members || c.Level {
 			for s := range h.sessions {
-				s.refresh(c.Reset || c.Bundle, c.Reset || c.Members)
+				s.refresh(c.Reset || c.Bundle, c.Reset || c.Members || c.Level)
 			}
 		}
 		for s := range h.federating[c.Federation] {

@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/identities/entrydigest"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 const (
@@ -280,6 +281,7 @@ func (s *Service) sendMail(stream *channel, sess *Session) error {
 	revision := s.cfg.State.Revision()
 	if m.bundles || m.members {
 		state := capability.OfMember(&nodev1.State{Holder: sess.agentID, AgentTag: sess.agentTag, YourTurn: m.turn})
+		state.TakesUnknownNames = s.cfg.State.Level() >= featurelevel.UnknownNames
 		var with []string
 		if m.bundles {
 			bundle := s.cfg.State.Bundle()

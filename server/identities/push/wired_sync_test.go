@@ -269,7 +269,8 @@ func TestMemberSendsEveryCapability(t *testing.T) {
 	first, err := stream.Recv()
 	w.State.Must(err)
 	s := first.GetState()
-	if !s.GetSendsRevocations() || !s.GivesTurns || !s.TakesRereads || !s.TakesPods || first.Current == nil {
+	if !s.GetSendsRevocations() || !s.GivesTurns || !s.TakesRereads || !s.TakesPods || first.Current == nil ||
+		!s.TakesUnknownNames {
 		t.Errorf("the first message is %v, want every flag that an agent demands", first)
 	}
 	for m := first; m.GetRevocations() == nil; { // an agent's proxies wait for these

@@ -67,6 +67,8 @@ type Secrets interface {
 	DeleteInternal(ctx context.Context, name, ifVersion string) error
 	// Record MUST fail unless the record is durable and the grant still holds.
 	Record(context.Context, secrets.Grant, audit.Action, ...audit.Detail) (audit.Event, error)
+	// CheckUnknownNames MUST NOT block.
+	CheckUnknownNames(sel []identity.Selector, name string, c secret.Capability) error
 	// Apply MUST have the watchers of a changed secret ask again, and MUST NOT block.
 	Apply([]identity.Change)
 }

@@ -319,7 +319,9 @@ func (j *judge) lost(l *secret.Lease, w *watched, events doubts) string {
 	if !slices.Contains(ids, l.Identity) {
 		return lostEntry
 	}
-	if !j.cfg.State.DecideSecret(ids, secret.DatabasePrefix+l.Database, secret.Read).Allowed {
+	name := secret.DatabasePrefix + l.Database
+	if !j.cfg.State.DecideSecret(ids, name, secret.Read).Allowed ||
+		j.cfg.Secrets.CheckUnknownNames(l.Selectors, name, secret.Read) != nil {
 		return lostPolicy
 	}
 	return podGone

@@ -220,6 +220,8 @@ func (w *world) StoreInternal(_ context.Context, name string, value []byte, old 
 	})
 }
 
+func (*world) CheckUnknownNames([]identity.Selector, string, secret.Capability) error { return nil }
+
 func (w *world) DeleteInternal(_ context.Context, name, _ string) error {
 	return w.step("delete", func() error { delete(w.values, name); return nil })
 }

@@ -1,0 +1,73 @@
+package secrets_test
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc/codes"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
+)
+
+func TestDeniesCountForUnknownNames(t *testing.T) {
+	w := world.NewSecretsWorld(t)
+	entry := func(path string, selectors ...string) *adminv1.Entry {
+		return w.CreateEntry(t, &adminv1.Entry{
+			SpiffeId: world.SecretsTD + path, Selectors: append(selectors, "agent:id:"+w.Node.ID),
+		})
+	}
+	contractors := entry("/contractors", "unix:group:contractors")
+	entry("/interns", "unix:supplementary_group:interns", "unix:path:/bin/sh")
+	entry("/user/{unix:user}", "unix:gid:7")
+	entry("/staff", "unix:group:staff")
+	for _, policy := range []string{
+		"shop/a /contractors read,list deny", "shop/b /interns read deny", "shop/c /user/temp read deny",
+		"shop/d /contractors write deny", "pay/ /staff read",
+	} {
+		w.Policy(policy)
+	}
+	names := []string{"shop/a", "shop/b", "shop/c", "shop/d", "pay/a"}
+	for _, name := range names[1:] {
+		w.Put(name, 0)
+	}
+
+	expect := func(selectors, want string) {
+		t.Helper()
+		evidence := world.UIDEvidence(1)
+		evidence.Selectors = append(evidence.Selectors, strings.Fields(selectors)...)
+		var got []string
+		for _, name := range names {
+			resp, err := w.Broker.ReadSecret(t.Context(),
+				&secretv1.ReadSecretRequest{Evidence: evidence, Get: &secretv1.GetRequest{Name: name}})
+			w.State.Must(err)
+			if codes.Code(resp.Refused.GetCode()) != codes.PermissionDenied {
+				got = append(got, name)
+			}
+		}
+		if strings.Join(got, " ") != want {
+			t.Errorf("a process with %q may read %q, want %q", selectors, got, want)
+		}
+
+		list, err := w.Broker.ListSecretNames(t.Context(),
+			&secretv1.ListSecretNamesRequest{Evidence: evidence, List: &secretv1.ListRequest{Prefix: "shop/"}})
+		w.State.Must(err)
+		if slices.Contains(list.Names, "shop/a") != slices.Contains(got, "shop/a") {
+			t.Errorf("a process with %q lists %q, want shop/a only if it may read that", selectors, list.Names)
+		}
+	}
+	const all = "shop/a shop/b shop/c shop/d"
+	expect("", all)
+	expect("unix:group:staff unix:user:?", all+" pay/a")
+	expect("unix:group:?", "shop/b shop/c shop/d")
+	expect("unix:supplementary_group:? unix:path:/bin/app", all)
+	expect("unix:supplementary_group:? unix:supplementary_group:a unix:path:/bin/sh", "shop/a shop/c shop/d")
+	expect("unix:gid:7 unix:user:?", "shop/a shop/b shop/d")
+	expect("unix:gid:7 unix:user:ann unix:supplementary_group:?", all)
+
+	w.State.Must(servertest.ErrOf(w.Admin(t).DeleteEntry(t.Context(), &adminv1.NameRequest{Name: contractors.Id})))
+	expect("unix:group:?", all)
+}
