@@ -36,7 +36,7 @@ func (f *Filter) empty() bool {
 
 // Match reports whether the filter selects a record.
 func (f *Filter) Match(r *Record) bool {
-	if !f.inPeriod(r.Time) {
+	if !f.inPeriod(r.Time) && !f.reportedLate(r) {
 		return false
 	}
 	if len(f.Actions) > 0 && !slices.ContainsFunc(f.Actions, func(a Action) bool {

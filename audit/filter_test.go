@@ -80,3 +80,21 @@ func TestRequestIDDoesNotMatchLaterRequests(t *testing.T) {
 		}
 	}
 }
+
+func TestPeriodIncludesWhatIsReportedLater(t *testing.T) {
+	start := time.Date(2030, 1, 1, 10, 0, 0, 0, time.UTC)
+	minute := func(n int) time.Time { return start.Add(time.Duration(n) * time.Minute) }
+	f := &Filter{Since: minute(0), Until: minute(10)}
+	for _, c := range []struct {
+		first, last, recorded int
+		want                  bool
+	}{{9, 9, 11, true}, {9, 10, 11, true}, {10, 10, 11, false}, {-2, -1, 11, false}, {9, 9, 200, false}} {
+		r := &Record{Time: minute(c.recorded), Action: RereadSecret, Details: Details{
+			{"first", minute(c.first).Format(timeFormat)}, {"last", minute(c.last).Format(timeFormat)},
+		}}
+		if got := f.Match(r); got != c.want {
+			t.Errorf("rereads in the minutes %d to %d, recorded in minute %d: Match = %t, want %t",
+				c.first, c.last, c.recorded, got, c.want)
+		}
+	}
+}

@@ -24,6 +24,22 @@ func (f *Filter) inPeriod(t time.Time) bool {
 	return (f.Since.IsZero() || !t.Before(f.Since)) && (f.Until.IsZero() || t.Before(f.Until))
 }
 
+// justAfter reports whether a time is after the period, but within the slack that a search reads anyway.
+func (f *Filter) justAfter(t time.Time) bool {
+	return !f.Until.IsZero() && !t.Before(f.Until) && t.Before(f.Until.Add(slack))
+}
+
+// reportedLate reports whether a record from after the period counts connections or rereads from within it. Agents
+// report those a minute or two later.
+func (f *Filter) reportedLate(r *Record) bool {
+	if !f.justAfter(r.Time) {
+		return false
+	}
+	first, noFirst := time.Parse(time.RFC3339, r.Details.Get("first"))
+	last, noLast := time.Parse(time.RFC3339, r.Details.Get("last"))
+	return noFirst == nil && noLast == nil && first.Before(f.Until) && !last.Before(f.Since)
+}
+
 // excludes reports whether the period leaves out all records between two with these times.
 func (f *Filter) excludes(first, next time.Time) bool {
 	if first.IsZero() || next.IsZero() || next.Before(first) {

@@ -348,7 +348,7 @@ func (r *reader) selects(line []byte) bool {
 	if !r.mayMatch(line) {
 		return false
 	}
-	if t := timeOfLine(line); !t.IsZero() && !r.filter.inPeriod(t) {
+	if t := timeOfLine(line); !t.IsZero() && !r.filter.inPeriod(t) && !r.filter.justAfter(t) {
 		return false
 	}
 	rec, err := Parse(line)

@@ -193,6 +193,8 @@ func TestResolveTakesPeoplesWords(t *testing.T) {
 		"connect.": "connect", "login": "issue.person", "admin": "admin.", "policies": "admin.set_secret_policy",
 		"write secret": "admin.put_secret", "secrets changed": "admin.put_secret",
 		"revoked": "admin.create_revocation", "revocations": "acme.revoke",
+		"secret.read": "secret.reread", "read secret": "secret.reread", "reads": "admin.read_for_sync",
+		"secret.write": "admin.put_secret", "secret.*": "admin.put_secret", "issue.x509": "mint.x509",
 	} {
 		f, warnings := Filter{Actions: []string{typed}}.Resolve(time.Now())
 		if !slices.Contains(f.Actions, want) || len(warnings) > 0 {
@@ -200,9 +202,10 @@ func TestResolveTakesPeoplesWords(t *testing.T) {
 		}
 	}
 	known := newCatalogue()
-	for _, a := range known { // a released filter finds no more than before, and a word fits into a query
-		if f, _ := (Filter{Actions: []string{a}}).Resolve(time.Now()); !slices.Equal(f.Actions, []string{a}) {
-			t.Errorf("%s became %q", a, f.Actions)
+	for _, a := range known { // an action finds only what it means, and a word fits into a query
+		want := slices.Sorted(slices.Values(append([]string{a}, alsoMeans[audit.Action(a)]...)))
+		if f, _ := (Filter{Actions: []string{a}}).Resolve(time.Now()); !slices.Equal(f.Actions, want) {
+			t.Errorf("%s became %q, want %q", a, f.Actions, want)
 		}
 		for _, word := range wordsOf(a) {
 			if n := len(known.actionsFor(word)); n > 64 {
@@ -221,7 +224,6 @@ func TestResolveWarns(t *testing.T) {
 	for want, f := range map[string]Filter{
 		"secret.read":       {Actions: []string{"connect", "secret.raed"}},
 		"one of acme":       {Actions: []string{"secrt."}},
-		"put_secret":        {Actions: []string{"secret.write"}},
 		"unknown outcome":   {Outcome: "refuzed"},
 		"ok or refused":     {Actions: []string{"connect"}, Outcome: "failed"},
 		"wildcards are not": {On: "shop/*"},

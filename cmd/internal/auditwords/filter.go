@@ -44,15 +44,19 @@ var synonyms = map[string][]string{
 	"svid":        {"issue.", "mint."},
 	"traffic":     {"connect"},
 
-	"change secret": {"secret.write", adminsWrite},
-	"secret change": {"secret.write", adminsWrite},
-	"secret write":  {adminsWrite},
-	"write":         {adminsWrite},
-	"write secret":  {adminsWrite},
+	"change secret": {"secret.write"},
+	"secret change": {"secret.write"},
 }
 
-// adminsWrite is the action of an admin who writes a secret.
-const adminsWrite = "admin.put_secret"
+// alsoMeans has the further actions under which the log records what an action's name says. They differ only in who
+// did it or who reported it, which somebody who searches for the action does not know yet.
+var alsoMeans = map[audit.Action][]string{
+	audit.ReadSecret:  {string(audit.RereadSecret), "admin.read_for_sync"},
+	audit.WriteSecret: {"admin.put_secret"},
+	audit.ListSecrets: {"admin.list_secrets"},
+	audit.IssueX509:   {string(audit.MintX509)},
+	audit.IssueJWT:    {string(audit.MintJWT)},
+}
 
 // Resolve returns the filter in the words of the records. An empty answer reads as "it never happened", so it warns of
 // each part that cannot match. Such a part stays as it is: a newer member may know it.
@@ -68,12 +72,15 @@ func (f Filter) Resolve(now time.Time) (_ Filter, warnings []string) {
 		}
 		f.Actions = append(f.Actions, found...)
 	}
+	for action, others := range alsoMeans {
+		group, _, _ := strings.Cut(string(action), ".")
+		if slices.Contains(f.Actions, string(action)) || slices.Contains(f.Actions, group+".") {
+			f.Actions = append(f.Actions, others...)
+		}
+	}
 	slices.Sort(f.Actions)
 	f.Actions = slices.Compact(f.Actions)
-	if slices.Contains(f.Actions, string(audit.WriteSecret)) && !slices.Contains(f.Actions, adminsWrite) &&
-		!slices.Contains(f.Actions, "admin.") {
-		warn("secret.write matches only writes by workloads. To include admins, add the action %s", adminsWrite)
-	}
+
 	if outcome, ok := outcomeFor(f.Outcome); ok {
 		f.Outcome = outcome
 	} else {
