@@ -95,7 +95,7 @@ func TestUnusedIsSaidOnlyIfAllMembersAnswer(t *testing.T) {
 			}
 			return nil
 		}, "entries")
-		wantTexts(t, p.text(), serviceID(2)+" 3 live")
+		wantTexts(t, p.text(), serviceID(2)+" 3 SVIDs held")
 		if unused := p.with("class", "unused"); len(unused) != 1-len(gaps) {
 			t.Errorf("with the gaps %q: %s", gaps, p.text())
 		}

@@ -108,8 +108,8 @@ async function everyPage(page, input) {
   const markup = "<img src=x";
   const pages = [
     ["overview", "overview", ["may fail", "is being rotated", "Waiting for", "1 of 2 agents", "stray", markup,
-      "Live workloads", "SVIDs issued", "no entry matches"]],
-    ["identities", "search", [input.web, " live", "unused"]],
+      "Workloads with a held SVID", "SVIDs issued", "no entry matches"]],
+    ["identities", "search", [input.web, " held", "unused"]],
     ["explain", query("explain", { pod: "shop/web-0" }), [input.web, "all match", "needs"]],
     ["search", query("search", { q: "shop" }), [input.web, "shop/db-password"]],
     ["identity", query("identity", { id: input.web }), [input.api, "shop/", "k8s:sa:web"]],
