@@ -295,8 +295,8 @@ func (a *Agent) Relay() *relay.Relay { return a.relay }
 func (a *Agent) Members() []string { return a.link.Members() }
 
 // CountReread counts that a workload got a secret that this agent held already, for the audit log.
-func (a *Agent) CountReread(reader *identity.X509SVID, name string, version uint64) {
-	a.relay.CountReread(reader, name, version)
+func (a *Agent) CountReread(reader *identity.X509SVID, name string, version uint64, once bool) {
+	a.relay.CountReread(reader, name, version, once)
 }
 
 // firstTrust checks the pin and the bundle that verify members at first contact.

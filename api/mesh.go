@@ -65,7 +65,7 @@ func TrafficToWire(t *identity.Traffic) *meshv1.Traffic {
 		Kind: string(t.Kind), From: t.From, To: t.To, Port: uint32(t.Port), Method: t.Method, Path: t.Path,
 		Parsed: t.Parsed, Denied: t.Denied, Rule: t.Rule, Reason: t.Reason, ShadowRule: t.ShadowRule,
 		ShadowDenied: t.ShadowDenied, Count: t.Count, First: TimeToWire(t.First), Last: TimeToWire(t.Last),
-		Address: t.Address, Peer: t.Peer, Secret: t.Secret, Version: t.Version,
+		Address: t.Address, Peer: t.Peer, Secret: t.Secret, Version: t.Version, Once: t.Once,
 	}
 	if r := &t.Responses; r.Total() > 0 {
 		w.Failed, w.Latency = r.Failed, slices.Clone(r.Latency[:])
@@ -80,7 +80,7 @@ func TrafficFromWire(w *meshv1.Traffic) identity.Traffic {
 			Kind: identity.TrafficKind(w.GetKind()), From: w.GetFrom(), To: w.GetTo(), Port: portFromWire(w.GetPort()),
 			Method: w.GetMethod(), Path: w.GetPath(), Parsed: w.GetParsed(), Denied: w.GetDenied(), Rule: w.GetRule(),
 			Reason: w.GetReason(), ShadowRule: w.GetShadowRule(), ShadowDenied: w.GetShadowDenied(),
-			Peer: w.GetPeer(), Secret: w.GetSecret(), Version: w.GetVersion(),
+			Peer: w.GetPeer(), Secret: w.GetSecret(), Version: w.GetVersion(), Once: w.GetOnce(),
 		},
 		Count: w.GetCount(), First: TimeFromWire(w.GetFirst()), Last: TimeFromWire(w.GetLast()),
 		Address: w.GetAddress(),

@@ -125,8 +125,14 @@ func RereadEvent(t identity.Traffic) Event {
 	if t.Version != 0 {
 		e.Details = append(e.Details, Detail{"version", strconv.FormatUint(t.Version, 10)})
 	}
+	if t.Once {
+		e.Details = append(e.Details, Detail{OnceKey, "true"})
+	}
 	return e
 }
+
+// OnceKey is the detail of a read or a reread through an agent, by a program that does not watch the secret.
+const OnceKey = "once"
 
 // ReportKey is the detail that identifies a reported record across members. If an answer was lost, two records may have
 // the same value and the same caller. They then count once.

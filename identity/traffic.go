@@ -66,6 +66,8 @@ type Flow struct {
 	// ShadowDenied also marks a permissive pod's connection to the outside that strict mode would refuse.
 	ShadowRule   string `json:"shadow_rule,omitempty"`
 	ShadowDenied bool   `json:"shadow_denied,omitempty"`
+	// Once is set for a TrafficReread by programs that do not watch the secret.
+	Once bool `json:"once,omitempty"`
 	// Secret, which may be Folded, and Version are set only for TrafficReread. A database login has no version.
 	Secret  string `json:"secret,omitempty"`
 	Version uint64 `json:"version,omitempty"`
@@ -123,7 +125,7 @@ func NormalizeTraffic(t Traffic, latest time.Time) (Traffic, error) {
 
 // NormalizeReread is NormalizeTraffic for the kind TrafficReread.
 func NormalizeReread(t Traffic, latest time.Time) (Traffic, error) {
-	only := Flow{Kind: TrafficReread, To: t.To, Secret: t.Secret, Version: t.Version}
+	only := Flow{Kind: TrafficReread, To: t.To, Secret: t.Secret, Version: t.Version, Once: t.Once}
 	if t.Flow != only || t.Address != "" || t.Count == 0 || t.Secret == "" || len(t.Secret) > maxPatternBytes {
 		return Traffic{}, fmt.Errorf("%w: the agent sent a malformed report of the secrets that %.200q has read. "+
 			"This is probably a bug in the agent",
@@ -174,7 +176,7 @@ func (t *Traffic) fault() string {
 	switch {
 	case !slices.Contains(kinds, t.Kind):
 		return fmt.Sprintf("kind %.20q must be connection, request, open, cut, outside or failed", t.Kind)
-	case t.Secret != "" || t.Version != 0:
+	case t.Secret != "" || t.Version != 0 || t.Once:
 		return "a traffic record must not name a secret"
 	case !isID(t.To):
 		return "the destination is not a SPIFFE ID"

@@ -102,7 +102,7 @@ func TestMeshFiles(t *testing.T) {
 func TestUnsavedFilesAreFailingTasks(t *testing.T) {
 	for name, give := range map[string]func(*rig){
 		"save the rules for proxies":        func(r *rig) { r.wantRules(none); r.push(r.set(4, "allow")...) },
-		"save the counts for the audit log": func(r *rig) { r.CountReread(r.svid, "a", 1) },
+		"save the counts for the audit log": func(r *rig) { r.CountReread(r.svid, "a", 1, false) },
 		"save the revocations":              func(r *rig) { _ = r.revoke(true, web) },
 	} {
 		withRig(t, func(t *testing.T, r *rig) {

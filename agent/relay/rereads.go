@@ -17,7 +17,8 @@ const (
 )
 
 // CountReread counts one delivery of a secret that no member has recorded. It waits for no disk and no member.
-func (r *Relay) CountReread(reader *identity.X509SVID, name string, version uint64) {
+// For once, see identity.Flow.
+func (r *Relay) CountReread(reader *identity.X509SVID, name string, version uint64, once bool) {
 	id := reader.ID.String()
 	l, limit, _ := r.lockLedger(id, true, true)
 	if l == nil { // the agent is stopping, or has too many ledgers
@@ -27,7 +28,7 @@ func (r *Relay) CountReread(reader *identity.X509SVID, name string, version uint
 	defer l.mu.Unlock()
 	now := wall()
 	l.proofs.offer(reader, r.holderName(), now)
-	flow := identity.Flow{Kind: identity.TrafficReread, To: id, Secret: name, Version: version}
+	flow := identity.Flow{Kind: identity.TrafficReread, To: id, Secret: name, Version: version, Once: once}
 	l.sums.add(identity.Traffic{Flow: flow, Count: 1, First: now.UTC(), Last: now.UTC()}, minuteOf(now))
 	r.folded.Add(l.sums.fold(limit))
 	if l.unsaved = true; l.gathering {

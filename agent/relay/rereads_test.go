@@ -21,7 +21,7 @@ func TestRereadsLeaveSoonAndThenByTheMinute(t *testing.T) {
 			return durable.WriteFile(path, data, perm)
 		}
 		for range 3 {
-			r.CountReread(r.svid, "a", 1)
+			r.CountReread(r.svid, "a", 1, false)
 		}
 		time.Sleep(promptDelay)
 		r.wantRecords(1, 3)
@@ -30,7 +30,7 @@ func TestRereadsLeaveSoonAndThenByTheMinute(t *testing.T) {
 		records, total := 0, uint64(0)
 		for i := range reads + 1200 {
 			if i < reads {
-				r.CountReread(r.svid, "a", 1)
+				r.CountReread(r.svid, "a", 1, false)
 			}
 			time.Sleep(80 * time.Millisecond)
 			n, sum := r.record()
@@ -44,8 +44,8 @@ func TestRereadsLeaveSoonAndThenByTheMinute(t *testing.T) {
 
 func TestRereadsCountOnceAcrossARestart(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
-		r.CountReread(r.svid, "a", 1)
-		r.CountReread(r.svid, "a", 1)
+		r.CountReread(r.svid, "a", 1, false)
+		r.CountReread(r.svid, "a", 1, false)
 		time.Sleep(promptDelay)
 		first := r.nextReport()
 		r.restart()
@@ -61,7 +61,7 @@ func TestRereadsOfManySecretsFold(t *testing.T) {
 		const reads = 10000
 		r.member.Close() // so that no report leaves before the restart
 		for i := range reads {
-			r.CountReread(r.svid, fmt.Sprint("s", i), 1)
+			r.CountReread(r.svid, fmt.Sprint("s", i), 1, false)
 		}
 		time.Sleep(promptDelay)
 		r.restart() // which checks the folded counts as a member does

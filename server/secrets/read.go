@@ -73,7 +73,11 @@ func (s *Service) Read(ctx context.Context, p Principal, name string, version ui
 	if have == sealed.ID {
 		return secretToWire(sealed), true, nil
 	}
-	e, err := s.Record(ctx, g, audit.ReadSecret, versionDetail(sealed.Number))
+	details := audit.Details{versionDetail(sealed.Number)}
+	if p.OneOff {
+		details = append(details, audit.Detail{Key: audit.OnceKey, Value: "true"})
+	}
+	e, err := s.Record(ctx, g, audit.ReadSecret, details...)
 	if err != nil {
 		return nil, false, err
 	}

@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/audit/nodenames"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/mesh/intentions"
@@ -29,7 +30,7 @@ const (
 	usesTime       = time.Hour // for callers without a shorter deadline
 	// tallyBytes keeps an answer below gRPC's limit of 4 MiB. It holds about 20,000 uses.
 	tallyBytes = 7 << 19
-	useBytes   = 48 // of a use without its names
+	useBytes   = 52 // of a use without its names
 	// maxReports bounds the records of rereads among which a repetition is noticed. They take about 20 MB.
 	maxReports = 1 << 19
 	// rereadsPerPart keeps a message small even with the longest names.
@@ -93,11 +94,12 @@ func (c *collection) result() (uses []*adminv1.SecretUse, gaps []string) {
 }
 
 func (t *tally) add(u *adminv1.SecretUse) {
-	key, size := useKey{u.Reader, u.Via, u.Version}, len(u.Reader)+len(u.Via)+useBytes
+	key, size := useKey{u.Reader, u.Via, u.Version}, len(u.Reader)+len(u.Via)+len(u.Machine)+useBytes
 	sum := t.uses[key]
 	switch {
 	case sum != nil:
 		sum.Count += u.Count
+		sum.Once = sum.Once || u.Once
 		if u.First.AsTime().Before(sum.First.AsTime()) {
 			sum.First = u.First
 		}
@@ -178,6 +180,11 @@ func (s *Service) listReads(ctx context.Context,
 			return &memberv1.SeenReadsRequest{Of: req, After: last.More}
 		},
 	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, ask, func(member string, part *readsPart) {
+		for _, u := range part.Uses {
+			if agent, ok := s.cfg.State.Agent(u.Via); ok {
+				u.Machine = nodenames.Listed(agent)
+			}
+		}
 		all.add(part)
 		for _, gap := range part.Gaps {
 			gaps = append(gaps, peers.Gap(member, rpc.ShortText(gap)))
@@ -241,6 +248,7 @@ func useOf(e *audit.Event) *adminv1.SecretUse {
 		u.Via = e.Who.ID
 	}
 	u.Version, _ = strconv.ParseUint(e.Details.Get(versionKey), 10, 64) // a login has none
+	u.Once = e.Details.Get(audit.OnceKey) != ""
 	if e.Action == audit.RereadSecret {
 		first, _ := time.Parse(time.RFC3339, e.Details.Get("first"))
 		last, _ := time.Parse(time.RFC3339, e.Details.Get("last"))

@@ -40,7 +40,7 @@ type broker struct {
 	ended    string // the value whose version has been destroyed
 }
 
-func (*broker) CountReread(*identity.X509SVID, string, uint64) {}
+func (*broker) CountReread(*identity.X509SVID, string, uint64, bool) {}
 
 func (b *broker) Identify(ctx context.Context, attest attestor.Func) (string, *identity.Update, error) {
 	w, err := attest(ctx)

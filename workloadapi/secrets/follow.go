@@ -244,7 +244,7 @@ func (s *Store) news(f *follower) (changed []State, until time.Time) {
 		}
 		isNew := n.sent.Secret == nil || now.Secret.GetId() != n.sent.Secret.Id
 		if len(now.Secret.GetValue()) > 0 && isNew && f.ctx.Err() == nil {
-			rereads = n.deliver(f.caller, rereads)
+			rereads = n.deliver(f.caller, false, rereads)
 		}
 		if now.Secret != n.sent.Secret || !now.Until.Equal(n.sent.Until) ||
 			fmt.Sprint(now.Err) != fmt.Sprint(n.sent.Err) {

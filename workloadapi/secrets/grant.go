@@ -20,6 +20,8 @@ type grant struct {
 	owner    string   // of a login: the ID that it was made for, and ends with
 	lost     bool     // a follower has lost what lostIdentity asks for, and no member has answered since
 	recorded bool     // a member has recorded a delivery of the secret that is still to be made
+	// recordedOnce says that this record is for a caller that does not follow the secret.
+	recordedOnce bool
 }
 
 // renewGrant notes a read that a member has allowed. Call it before the entry takes the answer's secret.

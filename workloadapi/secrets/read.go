@@ -69,6 +69,7 @@ type answer struct {
 	*secretv1.ReadSecretResponse
 	refused error
 	from    grpc.ClientConnInterface
+	oneOff  bool // as in the request
 }
 
 func (s *Store) askRead(ctx context.Context, c caller, get *secretv1.GetRequest, have string, spent []string,
@@ -86,7 +87,7 @@ func (s *Store) askRead(ctx context.Context, c caller, get *secretv1.GetRequest,
 			if err != nil {
 				return 0, err
 			}
-			a = answer{ReadSecretResponse: resp, from: conn}
+			a = answer{ReadSecretResponse: resp, from: conn, oneOff: oneOff}
 			if resp.Refused != nil {
 				a.refused = api.ErrorFromWire(resp.Refused)
 			}
@@ -192,7 +193,9 @@ func (s *Store) apply(e *entry, c caller, a answer, had *secretv1.Secret) error 
 		return err
 	}
 	s.set(e, next, nil)
-	e.grant.recorded = e.grant.recorded || !a.Unchanged
+	if !a.Unchanged {
+		e.grant.recorded, e.grant.recordedOnce = true, a.oneOff
+	}
 	if a.Unchanged && isLogin(e.name) && had != nil {
 		e.extendDeadlines()
 	} else {
@@ -251,7 +254,7 @@ func (s *Store) Get(ctx context.Context, attest attestor.Func, name string, vers
 	e.gets--
 	s.expire(e)
 	if e.secret != nil && (err == nil || (Passing(err) && !e.grant.lostIdentity(c) && !At(c.until).Passed())) {
-		rereads = e.deliver(c, nil)
+		rereads = e.deliver(c, true, nil)
 		return e.secret, nil
 	}
 	return nil, cmp.Or(err, e.withdrawn, errAnswer)

@@ -14,7 +14,10 @@ type countingRig struct {
 	rereads []string
 }
 
-func (c *countingRig) CountReread(reader *identity.X509SVID, name string, _ uint64) {
+func (c *countingRig) CountReread(reader *identity.X509SVID, name string, _ uint64, once bool) {
+	if once {
+		name += " once"
+	}
 	c.with(func() { c.rereads = append(c.rereads, fmt.Sprint(reader.ID.Path(), " ", name)) })
 }
 
@@ -37,7 +40,7 @@ func TestEveryDeliveryIsRecordedOrCounted(t *testing.T) {
 		r.wantGet("other", "a", "one", nil)
 		want("the member records each workload's first read", "")
 		r.wantGet("w", "a", "one", nil)
-		want("the member confirms the value", "/w a")
+		want("the member confirms the value", "/w a once")
 
 		first, second := r.watch("w", "a"), r.watch("w", "a")
 		first.want("one", nil)
@@ -54,7 +57,7 @@ func TestEveryDeliveryIsRecordedOrCounted(t *testing.T) {
 
 		r.with(func() { r.down = identity.ErrUnavailable })
 		r.wantGet("w", "a", "two", nil)
-		want("no member answers", "/w a")
+		want("no member answers", "/w a once")
 		r.with(func() { r.down = nil })
 		r.put("a", "", 0)
 		r.wantGet("w", "a", "", identity.ErrDenied)

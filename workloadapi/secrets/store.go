@@ -37,7 +37,7 @@ type Source interface {
 		ask func(context.Context, grpc.ClientConnInterface, []*nodev1.Proof) (uint64, error)) error
 	WithMembers(ctx context.Context, away func(error), use func(context.Context, grpc.ClientConnInterface))
 	// CountReread must not wait for a disk or the network.
-	CountReread(reader *identity.X509SVID, name string, version uint64)
+	CountReread(reader *identity.X509SVID, name string, version uint64, once bool)
 }
 
 // quota bounds what is held and asked, for one SPIFFE ID or for all. A workload's key would not do as the account,

@@ -56,7 +56,7 @@ func as(key string) attestor.Func {
 	return func(context.Context) (*attestor.Workload, error) { return &attestor.Workload{Key: key}, nil }
 }
 
-func (*rig) CountReread(*identity.X509SVID, string, uint64) {}
+func (*rig) CountReread(*identity.X509SVID, string, uint64, bool) {}
 
 func (r *rig) Identify(ctx context.Context, attest attestor.Func) (string, *identity.Update, error) {
 	w, err := attest(ctx)

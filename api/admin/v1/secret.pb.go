@@ -936,6 +936,7 @@ type SecretHolder struct {
 	Version       uint64 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"` // 0: unknown
 	Place         string `protobuf:"bytes,5,opt,name=place,proto3" json:"place,omitempty"`      // environment, file or watch; empty: unknown
 	Count         uint32 `protobuf:"varint,6,opt,name=count,proto3" json:"count,omitempty"`     // of programs or volumes; 0: unknown
+	Machine       string `protobuf:"bytes,7,opt,name=machine,proto3" json:"machine,omitempty"`  // as in SecretUse
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1012,6 +1013,13 @@ func (x *SecretHolder) GetCount() uint32 {
 	return 0
 }
 
+func (x *SecretHolder) GetMachine() string {
+	if x != nil {
+		return x.Machine
+	}
+	return ""
+}
+
 // SecretUse adds up the deliveries of one version to one reader.
 type SecretUse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1021,6 +1029,8 @@ type SecretUse struct {
 	Count         uint64                 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
 	First         *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=first,proto3" json:"first,omitempty"`
 	Last          *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=last,proto3" json:"last,omitempty"`
+	Once          bool                   `protobuf:"varint,7,opt,name=once,proto3" json:"once,omitempty"`      // a program among them got the value without watching it, so nothing reports what it has now
+	Machine       string                 `protobuf:"bytes,8,opt,name=machine,proto3" json:"machine,omitempty"` // the name of the agent in via, as "agent list" shows it; may be empty
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1095,6 +1105,20 @@ func (x *SecretUse) GetLast() *timestamppb.Timestamp {
 		return x.Last
 	}
 	return nil
+}
+
+func (x *SecretUse) GetOnce() bool {
+	if x != nil {
+		return x.Once
+	}
+	return false
+}
+
+func (x *SecretUse) GetMachine() string {
+	if x != nil {
+		return x.Machine
+	}
+	return ""
 }
 
 type ListSecretUsesResponse struct {
@@ -1258,21 +1282,24 @@ const file_api_admin_v1_secret_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12/\n" +
 	"\x05since\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05since\x12#\n" +
 	"\ronly_reported\x18\n" +
-	" \x01(\bR\fonlyReported\"\x8c\x01\n" +
+	" \x01(\bR\fonlyReported\"\xa6\x01\n" +
 	"\fSecretHolder\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x10\n" +
 	"\x03via\x18\x02 \x01(\tR\x03via\x12\x14\n" +
 	"\x05state\x18\x03 \x01(\tR\x05state\x12\x18\n" +
 	"\aversion\x18\x04 \x01(\x04R\aversion\x12\x14\n" +
 	"\x05place\x18\x05 \x01(\tR\x05place\x12\x14\n" +
-	"\x05count\x18\x06 \x01(\rR\x05count\"\xc7\x01\n" +
+	"\x05count\x18\x06 \x01(\rR\x05count\x12\x18\n" +
+	"\amachine\x18\a \x01(\tR\amachine\"\xf5\x01\n" +
 	"\tSecretUse\x12\x16\n" +
 	"\x06reader\x18\x01 \x01(\tR\x06reader\x12\x10\n" +
 	"\x03via\x18\x02 \x01(\tR\x03via\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x14\n" +
 	"\x05count\x18\x04 \x01(\x04R\x05count\x120\n" +
 	"\x05first\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05first\x12.\n" +
-	"\x04last\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x04last\"\x85\x02\n" +
+	"\x04last\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x04last\x12\x12\n" +
+	"\x04once\x18\a \x01(\bR\x04once\x12\x18\n" +
+	"\amachine\x18\b \x01(\tR\amachine\"\x85\x02\n" +
 	"\x16ListSecretUsesResponse\x123\n" +
 	"\x04uses\x18\x01 \x03(\v2\x1f.countersign.admin.v1.SecretUseR\x04uses\x12<\n" +
 	"\aholders\x18\n" +

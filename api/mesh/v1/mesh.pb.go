@@ -925,6 +925,7 @@ type Traffic struct {
 	// Only in an agent's report of the kind "reread".
 	Secret  string `protobuf:"bytes,18,opt,name=secret,proto3" json:"secret,omitempty"`
 	Version uint64 `protobuf:"varint,19,opt,name=version,proto3" json:"version,omitempty"`
+	Once    bool   `protobuf:"varint,22,opt,name=once,proto3" json:"once,omitempty"`
 	// identity.Responses.
 	Failed        uint64   `protobuf:"varint,20,opt,name=failed,proto3" json:"failed,omitempty"`
 	Latency       []uint64 `protobuf:"varint,21,rep,packed,name=latency,proto3" json:"latency,omitempty"` // empty, or a count for each bucket
@@ -1095,6 +1096,13 @@ func (x *Traffic) GetVersion() uint64 {
 	return 0
 }
 
+func (x *Traffic) GetOnce() bool {
+	if x != nil {
+		return x.Once
+	}
+	return false
+}
+
 func (x *Traffic) GetFailed() uint64 {
 	if x != nil {
 		return x.Failed
@@ -1261,7 +1269,7 @@ const file_api_mesh_v1_mesh_proto_rawDesc = "" +
 	"\aheaders\x18\x03 \x03(\v2\x1b.countersign.mesh.v1.HeaderR\aheaders\"2\n" +
 	"\x06Header\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value\"\xad\x04\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\"\xc1\x04\n" +
 	"\aTraffic\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\tR\x04from\x12\x0e\n" +
@@ -1283,7 +1291,8 @@ const file_api_mesh_v1_mesh_proto_rawDesc = "" +
 	"\aaddress\x18\x10 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04peer\x18\x11 \x01(\tR\x04peer\x12\x16\n" +
 	"\x06secret\x18\x12 \x01(\tR\x06secret\x12\x18\n" +
-	"\aversion\x18\x13 \x01(\x04R\aversion\x12\x16\n" +
+	"\aversion\x18\x13 \x01(\x04R\aversion\x12\x12\n" +
+	"\x04once\x18\x16 \x01(\bR\x04once\x12\x16\n" +
 	"\x06failed\x18\x14 \x01(\x04R\x06failed\x12\x18\n" +
 	"\alatency\x18\x15 \x03(\x04R\alatency2\x8e\x02\n" +
 	"\x04Mesh\x12T\n" +

@@ -170,19 +170,21 @@ func (a *admin) printUses(cmd *cobra.Command, res *adminv1.ListSecretUsesRespons
 }
 
 func holderTable(res *adminv1.ListSecretUsesResponse) cli.Table {
-	t := cli.Table{Header: []string{"HOLDER", "VIA", "STATE", "VERSION", "PLACE", "COPIES"}}
+	t := cli.Table{Header: []string{"HOLDER", "VIA", "STATE", "VERSION", "PLACE", "COPIES", "MACHINE"}}
 	for _, h := range res.Holders {
-		t.Rows = append(t.Rows,
-			[]string{h.Id, orDash(h.Via), h.State, number(h.Version), orDash(h.Place), number(h.Count)})
+		t.Rows = append(t.Rows, []string{
+			h.Id, orDash(h.Via), h.State, number(h.Version), orDash(h.Place), number(h.Count), orDash(h.Machine),
+		})
 	}
 	return t
 }
 
 func readTable(res *adminv1.ListSecretUsesResponse) cli.Table {
-	t := cli.Table{Header: []string{"READER", "VIA", "VERSION", "READS", "FIRST", "LAST"}}
+	t := cli.Table{Header: []string{"READER", "VIA", "VERSION", "READS", "FIRST", "LAST", "MACHINE"}}
 	for _, u := range res.Uses {
 		t.Rows = append(t.Rows, []string{
 			u.Reader, orDash(u.Via), number(u.Version), number(u.Count), timeCell(u.First), timeCell(u.Last),
+			orDash(u.Machine),
 		})
 	}
 	return t

@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretcopy"
+	"countersign.io/countersign/server/audit/nodenames"
 	"countersign.io/countersign/server/calls/rpc"
 )
 
@@ -96,14 +97,29 @@ func (j *judge) answer(reports map[string][]*memberv1.AgentHoldings, resp *admin
 
 		// An agent that went down together with its member has left no trace of what it holds.
 		if j.lostReads && !slices.ContainsFunc(reports[a.ID], isOpen) {
-			j.silent = append(j.silent, "agent "+a.ID+" may have served this secret through a member whose audit "+
-				"log is missing, and "+whyAbsent)
+			j.silent = append(j.silent, "agent "+j.describe(a.ID)+" may have served this secret through a member "+
+				"whose audit log is missing, and "+whyAbsent)
 		}
 	}
 	if j.secret != nil {
 		resp.NewestVersion = j.secret.Newest().Number
 	}
 	j.fill(resp)
+}
+
+// machine returns the name of an agent, or "". A team may not list agents, but must know where to restart its program.
+func (j *judge) machine(via string) string {
+	if agent, ok := j.state.Agent(via); ok {
+		return nodenames.Listed(agent)
+	}
+	return ""
+}
+
+func (j *judge) describe(via string) string {
+	if name := j.machine(via); name != "" {
+		return via + " (" + name + ")"
+	}
+	return via
 }
 
 func isOpen(r *memberv1.AgentHoldings) bool { return r.EndedAt == nil }
@@ -123,7 +139,7 @@ func (j *judge) addVia(via string, reports []*memberv1.AgentHoldings, reads []*a
 		if h.VersionId == "" {
 			j.silent = append(j.silent, fmt.Sprintf("a program of %q at %s does not report which version it "+
 				"has. Restart it with this release's \"countersign-agent exec\"",
-				rpc.ShortText(h.SpiffeId), via))
+				rpc.ShortText(h.SpiffeId), j.describe(via)))
 		}
 	}
 	for key, h := range v.remembered {
@@ -136,11 +152,14 @@ func (j *judge) addVia(via string, reports []*memberv1.AgentHoldings, reads []*a
 	}
 
 	// The members forget the reports when they restart. The audit log then still shows where the secret went.
+	// A holder does not account for a program of the same ID that read the secret once, and may still be running.
+	unknown := map[string]bool{}
 	for _, u := range reads {
 		missing = missing || (isAgent && !v.complete && u.Last.AsTime().After(v.knownUntil))
-		if !listed[u.Reader] && !j.isComparison(u) {
+		accountedFor := listed[u.Reader] && !u.Once
+		if !accountedFor && !unknown[u.Reader] && !j.isComparison(u) {
 			j.holders = append(j.holders, &adminv1.SecretHolder{Id: u.Reader, Via: via, State: secretcopy.Unknown})
-			listed[u.Reader] = true
+			unknown[u.Reader] = true
 		}
 	}
 
@@ -149,7 +168,7 @@ func (j *judge) addVia(via string, reports []*memberv1.AgentHoldings, reads []*a
 	}
 	switch {
 	case isAgent:
-		j.silent = append(j.silent, "agent "+via+" has served this secret, and "+v.whyIncomplete)
+		j.silent = append(j.silent, "agent "+j.describe(via)+" has served this secret, and "+v.whyIncomplete)
 	case slices.ContainsFunc(reports, isOpen):
 		j.silent = append(j.silent, "sidecar "+via+" has served this secret, and "+v.whyIncomplete)
 	default:
@@ -263,6 +282,7 @@ func (j *judge) fill(resp *adminv1.ListSecretUsesResponse) {
 	})
 	size := 0
 	for i, h := range j.holders {
+		h.Machine = j.machine(h.Via)
 		size += proto.Size(h)
 		if size > holdersBytes {
 			resp.Gaps = append(resp.Gaps, fmt.Sprintf("only %d of %d holders are listed, those with an old version "+

@@ -130,6 +130,10 @@ func TestHolders(t *testing.T) {
 		"a read does not hide an old version": {
 			reports: reports{open(old)}, read: read("web", "a", 0), want: "web old 2 x1",
 		},
+		"a holder does not hide a program that read once": {
+			reports: reports{open(current)}, read: &adminv1.SecretUse{Reader: "web", Via: "a", Once: true},
+			want: "web unknown 0 x0; web current 3 x1",
+		},
 		"an agent at two members counts once": {
 			reports: reports{open(current), open(current)}, want: "web current 3 x1",
 		},
@@ -325,5 +329,17 @@ func TestLargeAnswerKeepsItsOldHolder(t *testing.T) {
 	if size := proto.Size(resp); size > 512<<10 || resp.Holders[0].State != "old" || len(resp.Gaps) != 1 {
 		t.Errorf("%d bytes, first holder %v, gaps %q: want a bounded list that begins with the old holder, and a gap",
 			size, resp.Holders[0], resp.Gaps)
+	}
+}
+
+func TestHoldersNameTheirMachine(t *testing.T) {
+	w := newWorld(ended(time.Hour, has("web", "two")))
+	w.agents["a"].Name = "web-1"
+	got := w.ask(t, "key", read("web", "vault", 0))
+	if len(got.Holders) != 2 || got.Holders[0].Machine != "web-1" || got.Holders[1].Machine != "" {
+		t.Errorf("the holders are %v, want one on web-1, and a Vault client without a machine", got.Holders)
+	}
+	if len(got.Silent) != 1 || !strings.Contains(got.Silent[0], "agent a (web-1)") {
+		t.Errorf("the silent agents are %q, want one with its name", got.Silent)
 	}
 }
