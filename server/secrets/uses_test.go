@@ -29,7 +29,7 @@ func TestUsesAddUpAndNameTheirGaps(t *testing.T) {
 		{Subjects: []string{"a", "web"}, Who: audit.Who{Kind: "agent", ID: "node"}},
 	}
 	s := New(Config{
-		Self: m.Self, Cluster: m.Cluster.View(),
+		Self: m.Self, State: m.State, Cluster: m.Cluster.View(),
 		AddHolders: func(context.Context, string, time.Time, bool, *adminv1.ListSecretUsesResponse) error {
 			return nil
 		},
