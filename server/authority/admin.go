@@ -441,7 +441,12 @@ func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*
 			return nil, err
 		}
 	}
-	return s.submitRotation(ctx, back, r.Revision, false)
+	out, err := s.submitRotation(ctx, back, r.Revision, false)
+	if err != nil {
+		return nil, err
+	}
+	out.Problem = "" // the leader may have seen the state between the two writes, and would advise a rollback
+	return out, nil
 }
 
 func (s *Service) dropAuthority(ctx context.Context, a *identity.Authority) error {
