@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"net/netip"
+	"time"
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
@@ -29,8 +30,8 @@ func (s *Server) newFailing(m *missingParts) *failures.Failing {
 	return failures.NewFailing(demand(m, failures.FailingConfig{
 		Self: c.Self, State: c.State, Cluster: c.Cluster.View(), Worked: s.recentUse,
 		HasIdentity: s.hasIdentity, HasSecret: s.hasSecret,
-		HasProxy:  func(id string) bool { return s.push.HasProxy(id) },
-		IsWaiting: func(ids []string, name string) bool { return s.secrets.IsWaiting(ids, name) },
+		ProxySince: func(id string) time.Time { return s.push.ProxySince(id) },
+		IsWaiting:  func(ids []string, name string) bool { return s.secrets.IsWaiting(ids, name) },
 	}))
 }
 

@@ -241,7 +241,6 @@ func (s *Server) applyChanges(changes []identity.Change) {
 	var reset, banned, bundle, clusters, rotation, facts, members bool
 	s.membership.Apply(changes)
 	s.ledger.Apply(changes)
-	s.failing.Apply(changes)
 	for _, c := range changes {
 		reset = reset || c.Reset
 		bundle = bundle || c.Bundle || c.Reset

@@ -122,6 +122,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: tracked, Pods: c.Pods, Access: s.access,
 		Ledger: s.ledger, Ready: s.Ready, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL,
 		Providers: s.providers, RecordHeld: s.ledger.RecordHeld, ReadBarrier: cluster.ReadBarrier,
+		TokenRejected: s.failing.NoteRejectedToken,
 		Federated: func(who rpc.Call, results []*workloadv1.X509Result) []*workloadv1.Bundle {
 			return s.push.FederatedFor(who, results)
 		},

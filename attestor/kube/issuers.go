@@ -96,6 +96,7 @@ func (set *clusterSet) findBySigner(ctx context.Context, t *token, now time.Time
 	}
 	err := fits[0].checkIssuer(ctx, t.claims.Issuer)
 	if errors.Is(err, identity.ErrUnauthenticated) {
+		t.signer = fits[0].Name
 		fits[0].outcomes.refuse(now, "issuer %s is not registered. To add it, %s", issuer, alsoIssuer)
 	}
 	return fits[0], err

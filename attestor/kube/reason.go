@@ -50,3 +50,32 @@ func Reason(err error) string {
 	}
 	return "it is not accepted"
 }
+
+// clusterError is the rejection of a token that is known to come from a Kubernetes cluster.
+type clusterError struct {
+	error
+	cluster string
+}
+
+func (e clusterError) Unwrap() error { return e.error }
+
+// attribute notes in an error which cluster the token comes from. Anybody can write a cluster's issuer into a token, so
+// only the cluster's signature or one of its agents counts. The token of a pod that has ended is rightly rejected.
+func (t *token) attribute(err error) error {
+	if !errors.Is(err, identity.ErrUnauthenticated) || Reason(err) == string(podGone) {
+		return err
+	}
+
+	cluster := t.signer
+	if cluster == "" && t.shown.Agent != nil {
+		cluster = t.shown.Agent.KubeCluster
+	}
+	return clusterError{err, cluster}
+}
+
+// RejectedOf returns the cluster of which Verify has rejected a current token with this error. It returns nothing for
+// any other error, and if the cluster is not known.
+func RejectedOf(err error) string {
+	rejection, _ := errors.AsType[clusterError](err)
+	return rejection.cluster
+}

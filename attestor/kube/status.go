@@ -245,6 +245,7 @@ func (t *token) noteAudience(ctx context.Context, candidates []*cluster, now tim
 		}
 		refreshMissing(ctx, []*keySource{k}, t.kid)
 		if k.signed(t) {
+			t.signer = c.Name
 			c.outcomes.refuse(now,
 				"they are for audience %s, but the cluster is registered for %q. Change --audience, or the "+
 					"audience that pods and the CSIDriver request",

@@ -141,6 +141,32 @@ func TestStatusByTokens(t *testing.T) {
 	}
 }
 
+func TestOnlyASignatureOrAnAgentAttributesARejectedToken(t *testing.T) {
+	c := newClock()
+	signer, forger := newIssuer(t, "key-1", c.now), newIssuer(t, "key-2", c.now)
+	r := newRig(t, c.now)
+	r.set(t, offline("east", jwksOf(t, signer)))
+	vault := func(c map[string]any) { c["aud"] = []string{"vault"} }
+
+	for _, row := range []struct {
+		name  string
+		token []byte
+		shown Shown
+		want  string
+	}{
+		{"a forgery", forger.token(t), Shown{}, ""},
+		{"a forgery for another audience", forger.token(t, vault), Shown{}, ""},
+		{"an accepted token", signer.token(t), Shown{}, ""},
+		{"another audience", signer.token(t, vault), Shown{}, "east"},
+		{"another issuer", signer.token(t, from(newIssuerURL)), Shown{}, "east"},
+		{"an agent's token with a new key", forger.token(t), byAgentOf("east"), "east"},
+	} {
+		if _, err := r.Verify(t.Context(), row.token, row.shown); RejectedOf(err) != row.want {
+			t.Errorf("%s: the error %v counts for the cluster %q, want %q", row.name, err, RejectedOf(err), row.want)
+		}
+	}
+}
+
 func TestTry(t *testing.T) {
 	signer := newIssuer(t, "key-1", time.Now)
 	api := newFakeAPI(t)

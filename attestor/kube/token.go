@@ -56,6 +56,8 @@ type token struct {
 	known bool                   // the contents come from Verifier.known
 	vault *vaultlogin.Settings   // nil unless it is shown at the port for Vault's clients
 	shown Shown
+	// signer is the cluster whose key is known to have signed the token, or empty.
+	signer string
 	*contents
 }
 

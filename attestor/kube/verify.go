@@ -48,7 +48,7 @@ func (v *Verifier) Verify(ctx context.Context, raw []byte, shown Shown) (*Claims
 	wrongTime := t.claims.checkTimes(v.cfg.Now())
 	claims, err := v.prove(ctx, t, wrongTime == nil)
 	if wrongTime == nil {
-		return claims, err
+		return claims, t.attribute(err)
 	}
 	why := reason(Reason(wrongTime)) // unauthenticated callers learn only about the time
 	if errors.Is(err, identity.ErrUnauthenticated) {
@@ -62,6 +62,9 @@ func (v *Verifier) prove(ctx context.Context, t *token, live bool) (*Claims, err
 	c, err := v.clusterOf(ctx, t)
 	if err != nil {
 		return nil, err
+	}
+	if c.keys != nil {
+		t.signer = c.Name
 	}
 	return v.proveAt(ctx, c, t, live)
 }

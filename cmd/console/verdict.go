@@ -9,9 +9,9 @@ import (
 	"countersign.io/countersign/server/checks/place"
 )
 
-// failingCheck is the check that finds the calls, identities and secrets that keep failing. Its findings are only
-// notices if an admin may have intended the failure, as by stopping a proxy. The console still shows those at once,
-// because a page must not look healthy while workloads fail.
+// failingCheck is the check that finds the workloads that keep failing. Its findings are only notices after a deny, a
+// revocation or a scale to zero. The console still shows those at once, because a page must not look healthy while
+// workloads fail.
 const failingCheck = "failing-workloads"
 
 // health is the verdict with which the overview starts. It is good only if "countersign check" would succeed, and no

@@ -88,7 +88,7 @@ const ofCommandsToo = "server/change/manifest server/mesh/simulate " + checkPart
 
 const checkParts = "server/checks/finding server/checks/kubesettings server/checks/memberfiles server/checks/place"
 
-const identityParts = "identity/epoch identity/origin identity/revocation identity/rootcert"
+const identityParts = "identity/epoch identity/origin identity/revocation identity/rootcert identity/selfreport"
 
 // Services use these parts of store, although they reach the state itself only through interfaces.
 const storeHelpers = "store/bundlesize store/featurelevel store/idindex store/orphaned store/overlap store/pages " +

@@ -55,8 +55,8 @@ func decisionMetrics() []metrics.Def {
 		{Name: "countersign_connect_records_waiting",
 			Help: "Records of proxies' traffic that wait for their agent's budget or for the audit log."},
 		{Name: "countersign_workloads_failing",
-			Help: "Calls, identities and secrets that worked in the last day and have only failed for two minutes, " +
-				"in the whole cluster. 0 on a member that sees no failure itself."},
+			Help: "Warnings of the check failing-workloads, in the whole cluster. 0 on a member that sees no " +
+				"failure itself."},
 		{Name: "countersign_kube_clusters", Help: "Registered Kubernetes clusters."},
 		{Name: "countersign_kube_cluster_faults",
 			Help: "Registered Kubernetes clusters with a fault: tokens (none can be verified), " +

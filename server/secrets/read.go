@@ -14,10 +14,8 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/api/errcode"
 	secretv1 "countersign.io/countersign/api/secret/v1"
-	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/calls/rpc"
@@ -226,9 +224,6 @@ func (s *Service) event(ctx context.Context, p *Principal, action audit.Action, 
 		e.Who = p.Who
 	}
 	e.Workload = issuance.WorkloadOf(p.Selectors)
-	if p.restriction == vaultlogin.AccountToken { // it has no pod to be named by
-		e.Workload = append(e.Workload, "k8s:sa:"+origin.Value(p.Selectors, "k8s:sa"))
-	}
 	return e
 }
 

@@ -26,7 +26,8 @@ const (
 
 type OwnOutcomesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Uses          []*Use                 `protobuf:"bytes,1,rep,name=uses,proto3" json:"uses,omitempty"` // empty: the uses that are failing at this member
+	Uses          []*Use                 `protobuf:"bytes,1,rep,name=uses,proto3" json:"uses,omitempty"`                                      // empty: the uses that are failing at this member
+	TakesReports  bool                   `protobuf:"varint,2,opt,name=takes_reports,json=takesReports,proto3" json:"takes_reports,omitempty"` // the caller knows the kinds "report" and "tokens", which 0.11.0 would take for calls
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -68,11 +69,19 @@ func (x *OwnOutcomesRequest) GetUses() []*Use {
 	return nil
 }
 
+func (x *OwnOutcomesRequest) GetTakesReports() bool {
+	if x != nil {
+		return x.TakesReports
+	}
+	return false
+}
+
 // The lists of an answer's messages add up.
 type OwnOutcomesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Outcomes      []*Outcome             `protobuf:"bytes,1,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
-	Gaps          []string               `protobuf:"bytes,2,rep,name=gaps,proto3" json:"gaps,omitempty"` // sentences about what is missing
+	Gaps          []string               `protobuf:"bytes,2,rep,name=gaps,proto3" json:"gaps,omitempty"`       // sentences about what is missing
+	Crowded       []string               `protobuf:"bytes,3,rep,name=crowded,proto3" json:"crowded,omitempty"` // identities whose successes were dropped for lack of room
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -117,6 +126,13 @@ func (x *OwnOutcomesResponse) GetOutcomes() []*Outcome {
 func (x *OwnOutcomesResponse) GetGaps() []string {
 	if x != nil {
 		return x.Gaps
+	}
+	return nil
+}
+
+func (x *OwnOutcomesResponse) GetCrowded() []string {
+	if x != nil {
+		return x.Crowded
 	}
 	return nil
 }
@@ -204,6 +220,7 @@ type Outcome struct {
 	Success       *Outcome_Success       `protobuf:"bytes,2,opt,name=success,proto3" json:"success,omitempty"`
 	Failures      *Outcome_Failures      `protobuf:"bytes,3,opt,name=failures,proto3" json:"failures,omitempty"`
 	Served        bool                   `protobuf:"varint,4,opt,name=served,proto3" json:"served,omitempty"` // a proxy with the SPIFFE ID in use.of is connected to this member
+	ServedSince   *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=served_since,json=servedSince,proto3" json:"served_since,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -266,13 +283,20 @@ func (x *Outcome) GetServed() bool {
 	return false
 }
 
+func (x *Outcome) GetServedSince() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ServedSince
+	}
+	return nil
+}
+
 // Success is the latest one.
 type Outcome_Success struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Allowed       *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=allowed,proto3" json:"allowed,omitempty"`
 	Answered      *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=answered,proto3" json:"answered,omitempty"` // the destination's program is known to have taken the call
 	Id            string                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`             // the SPIFFE ID that was issued
-	Grant         string                 `protobuf:"bytes,4,opt,name=grant,proto3" json:"grant,omitempty"`       // the intention, entry or policy that allowed it
+	Grant         string                 `protobuf:"bytes,4,opt,name=grant,proto3" json:"grant,omitempty"`       // the intention or entry that allowed it
 	GrantRevision uint64                 `protobuf:"varint,5,opt,name=grant_revision,json=grantRevision,proto3" json:"grant_revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -353,7 +377,8 @@ type Outcome_Failures struct {
 	OtherId       string                   `protobuf:"bytes,5,opt,name=other_id,json=otherId,proto3" json:"other_id,omitempty"` // that the destination has shown instead of the expected one
 	Agent         string                   `protobuf:"bytes,6,opt,name=agent,proto3" json:"agent,omitempty"`
 	Selectors     []string                 `protobuf:"bytes,7,rep,name=selectors,proto3" json:"selectors,omitempty"`
-	Waiting       bool                     `protobuf:"varint,8,opt,name=waiting,proto3" json:"waiting,omitempty"` // the workload waits for the secret, and so does not ask again
+	Waiting       bool                     `protobuf:"varint,8,opt,name=waiting,proto3" json:"waiting,omitempty"`                     // the workload waits for the secret, and so does not ask again
+	ExcusedAt     *timestamppb.Timestamp   `protobuf:"bytes,9,opt,name=excused_at,json=excusedAt,proto3" json:"excused_at,omitempty"` // the latest failure to which a deny or a revocation applied
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -444,33 +469,43 @@ func (x *Outcome_Failures) GetWaiting() bool {
 	return false
 }
 
+func (x *Outcome_Failures) GetExcusedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExcusedAt
+	}
+	return nil
+}
+
 var File_api_member_v1_outcomes_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_outcomes_proto_rawDesc = "" +
 	"\n" +
-	"\x1capi/member/v1/outcomes.proto\x12\x15countersign.member.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"D\n" +
+	"\x1capi/member/v1/outcomes.proto\x12\x15countersign.member.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"i\n" +
 	"\x12OwnOutcomesRequest\x12.\n" +
-	"\x04uses\x18\x01 \x03(\v2\x1a.countersign.member.v1.UseR\x04uses\"e\n" +
+	"\x04uses\x18\x01 \x03(\v2\x1a.countersign.member.v1.UseR\x04uses\x12#\n" +
+	"\rtakes_reports\x18\x02 \x01(\bR\ftakesReports\"\x7f\n" +
 	"\x13OwnOutcomesResponse\x12:\n" +
 	"\boutcomes\x18\x01 \x03(\v2\x1e.countersign.member.v1.OutcomeR\boutcomes\x12\x12\n" +
-	"\x04gaps\x18\x02 \x03(\tR\x04gaps\"e\n" +
+	"\x04gaps\x18\x02 \x03(\tR\x04gaps\x12\x18\n" +
+	"\acrowded\x18\x03 \x03(\tR\acrowded\"e\n" +
 	"\x03Use\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x0e\n" +
 	"\x02by\x18\x02 \x01(\tR\x02by\x12\x0e\n" +
 	"\x02of\x18\x03 \x01(\tR\x02of\x12\x12\n" +
 	"\x04port\x18\x04 \x01(\rR\x04port\x12\x16\n" +
-	"\x06detail\x18\x05 \x01(\tR\x06detail\"\x87\x05\n" +
+	"\x06detail\x18\x05 \x01(\tR\x06detail\"\x81\x06\n" +
 	"\aOutcome\x12,\n" +
 	"\x03use\x18\x01 \x01(\v2\x1a.countersign.member.v1.UseR\x03use\x12@\n" +
 	"\asuccess\x18\x02 \x01(\v2&.countersign.member.v1.Outcome.SuccessR\asuccess\x12C\n" +
 	"\bfailures\x18\x03 \x01(\v2'.countersign.member.v1.Outcome.FailuresR\bfailures\x12\x16\n" +
-	"\x06served\x18\x04 \x01(\bR\x06served\x1a\xc4\x01\n" +
+	"\x06served\x18\x04 \x01(\bR\x06served\x12=\n" +
+	"\fserved_since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\vservedSince\x1a\xc4\x01\n" +
 	"\aSuccess\x124\n" +
 	"\aallowed\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\aallowed\x126\n" +
 	"\banswered\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\banswered\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\tR\x02id\x12\x14\n" +
 	"\x05grant\x18\x04 \x01(\tR\x05grant\x12%\n" +
-	"\x0egrant_revision\x18\x05 \x01(\x04R\rgrantRevision\x1a\xe7\x01\n" +
+	"\x0egrant_revision\x18\x05 \x01(\x04R\rgrantRevision\x1a\xa2\x02\n" +
 	"\bFailures\x120\n" +
 	"\x05times\x18\x01 \x03(\v2\x1a.google.protobuf.TimestampR\x05times\x12\x14\n" +
 	"\x05cause\x18\x02 \x01(\tR\x05cause\x12\x16\n" +
@@ -479,7 +514,9 @@ const file_api_member_v1_outcomes_proto_rawDesc = "" +
 	"\bother_id\x18\x05 \x01(\tR\aotherId\x12\x14\n" +
 	"\x05agent\x18\x06 \x01(\tR\x05agent\x12\x1c\n" +
 	"\tselectors\x18\a \x03(\tR\tselectors\x12\x18\n" +
-	"\awaiting\x18\b \x01(\bR\awaiting2r\n" +
+	"\awaiting\x18\b \x01(\bR\awaiting\x129\n" +
+	"\n" +
+	"excused_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\texcusedAt2r\n" +
 	"\bOutcomes\x12f\n" +
 	"\vOwnOutcomes\x12).countersign.member.v1.OwnOutcomesRequest\x1a*.countersign.member.v1.OwnOutcomesResponse0\x01B3Z1countersign.io/countersign/api/member/v1;memberv1b\x06proto3"
 
@@ -506,21 +543,23 @@ var file_api_member_v1_outcomes_proto_goTypes = []any{
 	(*timestamppb.Timestamp)(nil), // 6: google.protobuf.Timestamp
 }
 var file_api_member_v1_outcomes_proto_depIdxs = []int32{
-	2, // 0: countersign.member.v1.OwnOutcomesRequest.uses:type_name -> countersign.member.v1.Use
-	3, // 1: countersign.member.v1.OwnOutcomesResponse.outcomes:type_name -> countersign.member.v1.Outcome
-	2, // 2: countersign.member.v1.Outcome.use:type_name -> countersign.member.v1.Use
-	4, // 3: countersign.member.v1.Outcome.success:type_name -> countersign.member.v1.Outcome.Success
-	5, // 4: countersign.member.v1.Outcome.failures:type_name -> countersign.member.v1.Outcome.Failures
-	6, // 5: countersign.member.v1.Outcome.Success.allowed:type_name -> google.protobuf.Timestamp
-	6, // 6: countersign.member.v1.Outcome.Success.answered:type_name -> google.protobuf.Timestamp
-	6, // 7: countersign.member.v1.Outcome.Failures.times:type_name -> google.protobuf.Timestamp
-	0, // 8: countersign.member.v1.Outcomes.OwnOutcomes:input_type -> countersign.member.v1.OwnOutcomesRequest
-	1, // 9: countersign.member.v1.Outcomes.OwnOutcomes:output_type -> countersign.member.v1.OwnOutcomesResponse
-	9, // [9:10] is the sub-list for method output_type
-	8, // [8:9] is the sub-list for method input_type
-	8, // [8:8] is the sub-list for extension type_name
-	8, // [8:8] is the sub-list for extension extendee
-	0, // [0:8] is the sub-list for field type_name
+	2,  // 0: countersign.member.v1.OwnOutcomesRequest.uses:type_name -> countersign.member.v1.Use
+	3,  // 1: countersign.member.v1.OwnOutcomesResponse.outcomes:type_name -> countersign.member.v1.Outcome
+	2,  // 2: countersign.member.v1.Outcome.use:type_name -> countersign.member.v1.Use
+	4,  // 3: countersign.member.v1.Outcome.success:type_name -> countersign.member.v1.Outcome.Success
+	5,  // 4: countersign.member.v1.Outcome.failures:type_name -> countersign.member.v1.Outcome.Failures
+	6,  // 5: countersign.member.v1.Outcome.served_since:type_name -> google.protobuf.Timestamp
+	6,  // 6: countersign.member.v1.Outcome.Success.allowed:type_name -> google.protobuf.Timestamp
+	6,  // 7: countersign.member.v1.Outcome.Success.answered:type_name -> google.protobuf.Timestamp
+	6,  // 8: countersign.member.v1.Outcome.Failures.times:type_name -> google.protobuf.Timestamp
+	6,  // 9: countersign.member.v1.Outcome.Failures.excused_at:type_name -> google.protobuf.Timestamp
+	0,  // 10: countersign.member.v1.Outcomes.OwnOutcomes:input_type -> countersign.member.v1.OwnOutcomesRequest
+	1,  // 11: countersign.member.v1.Outcomes.OwnOutcomes:output_type -> countersign.member.v1.OwnOutcomesResponse
+	11, // [11:12] is the sub-list for method output_type
+	10, // [10:11] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_api_member_v1_outcomes_proto_init() }

@@ -36,9 +36,9 @@ If an agent is set up on this machine, the command also examines the machine: th
 Workload API's sockets, and the enabled services for proxies and files. That needs no admin role. With -c, those
 findings are notices. If no member or login is configured there, only the machine is examined, and not the cluster.
 
-A call, an identity or a secret that worked in the last day, and has only failed for two minutes, is a warning. Notices
-name the other workloads and agents that keep being refused. Anybody can cause such a refusal, and many are intended,
-so they do not change the exit code.
+A workload that has only failed for two minutes, without a deny or a revocation, gets a warning if the same thing
+worked in the last day, or if its proxy, files or exec reports the failure. Notices name the other workloads and agents
+that keep being refused. Anybody can cause such a refusal, and many are intended, so they do not change the exit code.
 
 Every member also tries its dependencies, such as the upstream CA, its keys and the databases. A service that has been
 failing for 30 seconds is a warning. With -o wide, the output lists every dependency and its last success.

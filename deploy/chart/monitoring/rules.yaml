@@ -119,13 +119,13 @@ groups:
           command: countersign check -o wide
           runbook: docs/RUNBOOKS.md#countersigndependencyfails
 
-      # The members have waited for two minutes already, and leave out the access that was taken away on purpose.
+      # The members have waited for two minutes already, and leave out what a deny or a revocation explains.
       - alert: CountersignWorkloadsFail
         expr: max by (job) (countersign_workloads_failing) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Calls, identities or secrets that worked in the last day keep failing.
+          summary: Workloads keep failing, although no deny or revocation applies.
           command: countersign check
           runbook: docs/RUNBOOKS.md#countersignworkloadsfail
 

@@ -56,7 +56,7 @@ func (s *Service) recall(ctx context.Context) (gaps []string) {
 	if !s.cfg.Worked.Recall(ctx) {
 		gaps = append(gaps, "it is still reading its audit log after a restart. Try again in a minute")
 	}
-	if s.cfg.Worked.Overflowed() {
+	if len(s.cfg.Worked.Crowded()) > 0 {
 		gaps = append(gaps, "there are more than it can remember")
 	}
 	return append(gaps, s.cfg.Worked.LogGaps()...)

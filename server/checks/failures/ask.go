@@ -20,13 +20,13 @@ import (
 const (
 	// askTime is how long a member has for an answer. It may spend recallTime of that on reading its audit log.
 	askTime, recallTime = 2 * time.Second, time.Second
-	// batchSize is how many uses a message has. With the longest names, that stays below gRPC's limit.
+	// batchSize is how many runs a message has. With the longest names, that stays below gRPC's limit.
 	batchSize = 64
 	// maxJudged is how many runs one check looks at, beginning with those that their member has seen work.
 	maxJudged = 8 * batchSize
 
 	gapRecall = "a member is still reading its audit log after a restart"
-	gapFull   = "a member has seen more different calls, identities or secrets than it can remember"
+	gapFull   = "a member has run out of room, and has dropped successes of the identity that has most"
 	gapSilent = "a member did not answer, or runs an older version"
 	gapMany   = "too many different things are failing"
 )
@@ -39,8 +39,14 @@ func (f *Failing) OwnOutcomes(req *memberv1.OwnOutcomesRequest, stream grpc.Serv
 		return stream.Send(f.ownSuccesses(stream.Context(), req.Uses))
 	}
 
-	for batch := range slices.Chunk(f.ownRuns(), batchSize) {
+	runs := slices.DeleteFunc(f.ownRuns(), func(r *run) bool {
+		return !req.TakesReports && (r.use.Kind == recentuse.Report || r.use.Kind == recentuse.Tokens)
+	})
+	for batch := range slices.Chunk(runs, batchSize) {
 		part := &answerPart{}
+		if f.hasDroppedRuns() {
+			part.Gaps = []string{gapMany}
+		}
 		for _, r := range batch {
 			o := runToWire(r)
 			if s, ok := f.ownPrecedent(r); ok {
@@ -55,6 +61,15 @@ func (f *Failing) OwnOutcomes(req *memberv1.OwnOutcomesRequest, stream grpc.Serv
 	return nil
 }
 
+// hasDroppedRuns reports whether a failure that could be a warning has lately found no room.
+func (f *Failing) hasDroppedRuns() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	recently := f.cfg.Now().Add(-failingTime)
+	return f.known.dropped.After(recently) || f.reported.dropped.After(recently)
+}
+
 func (f *Failing) ownSuccesses(ctx context.Context, uses []*memberv1.Use) *answerPart {
 	ctx, cancel := context.WithTimeout(ctx, recallTime)
 	defer cancel()
@@ -63,24 +78,27 @@ func (f *Failing) ownSuccesses(ctx context.Context, uses []*memberv1.Use) *answe
 	if !f.cfg.Worked.Recall(ctx) {
 		part.Gaps = append(part.Gaps, gapRecall)
 	}
-	if f.cfg.Worked.Overflowed() {
+	if part.Crowded = f.cfg.Worked.Crowded(); len(part.Crowded) > 0 {
 		part.Gaps = append(part.Gaps, gapFull)
 	}
 	for _, u := range uses {
-		s, isKnown := f.cfg.Worked.Last(useFromWire(u))
-		if !isKnown && recentuse.Kind(u.GetKind()) == recentuse.Deletion { // its own member may keep no audit files
-			s.Allowed = timeOf(f.changes.deletion(u.GetOf()))
-		}
-		part.Outcomes = append(part.Outcomes,
-			&memberv1.Outcome{Use: u, Success: successToWire(s), Served: f.cfg.HasProxy(u.Of)})
+		s, _ := f.cfg.Worked.Last(useFromWire(u))
+		since := f.cfg.ProxySince(u.GetOf())
+		part.Outcomes = append(part.Outcomes, &memberv1.Outcome{
+			Use: u, Success: successToWire(s), Served: !since.IsZero(), ServedSince: api.TimeToWire(since),
+		})
 	}
 	return part
 }
 
 // ownPrecedent returns a success that this member knows of a run's use.
 func (f *Failing) ownPrecedent(r *run) (recentuse.Success, bool) {
-	for _, u := range f.precedents(r) {
-		if s, ok := f.cfg.Worked.Last(u); ok {
+	formerID := func(id string) string {
+		s, _ := f.cfg.Worked.Last(recentuse.FormerIDOf(id))
+		return s.ID
+	}
+	for _, p := range precedents(r, formerID) {
+		if s, ok := f.cfg.Worked.Last(p.Use); ok {
 			return s, true
 		}
 	}
@@ -91,13 +109,17 @@ func (f *Failing) ownPrecedent(r *run) (recentuse.Success, bool) {
 type evidence struct {
 	runs      []*run
 	successes map[recentuse.Use]recentuse.Success
-	running   map[string]bool // by the SPIFFE ID of a destination
-	gaps      []string
+	// running says since when a destination has had a proxy. A member of 0.11.0 does not tell, and gives the zero time.
+	running map[string]time.Time
+	gaps    []string
+	crowded []string // see recentuse.Memory.Crowded
 }
+
+func (e *evidence) formerID(id string) string { return e.successes[recentuse.FormerIDOf(id)].ID }
 
 // gather asks for the failures, and then for the successes of those that have lasted.
 func (f *Failing) gather(ctx context.Context) *evidence {
-	e := &evidence{successes: map[recentuse.Use]recentuse.Success{}, running: map[string]bool{}}
+	e := &evidence{successes: map[recentuse.Use]recentuse.Success{}, running: map[string]time.Time{}}
 	runs, hasWorked := map[recentuse.Use]*run{}, map[recentuse.Use]bool{}
 	f.askAll(ctx, e, nil, func(o *memberv1.Outcome) {
 		r := runFromWire(o)
@@ -108,7 +130,7 @@ func (f *Failing) gather(ctx context.Context) *evidence {
 			runs[r.use] = &run{}
 		}
 		runs[r.use].merge(r)
-		hasWorked[r.use] = hasWorked[r.use] || o.Success != nil
+		hasWorked[r.use] = hasWorked[r.use] || o.Success != nil || r.cause == causeReported
 	})
 
 	var strangers []*run
@@ -120,38 +142,63 @@ func (f *Failing) gather(ctx context.Context) *evidence {
 			strangers = append(strangers, r)
 		}
 	}
-	slices.SortFunc(e.runs, compareRuns)
-	slices.SortFunc(strangers, compareRuns)
+	inTurns(e.runs)
+	inTurns(strangers)
 	e.runs = append(e.runs, strangers...)
 	if len(e.runs) > maxJudged {
 		e.runs, e.gaps = e.runs[:maxJudged], append(e.gaps, gapMany)
 	}
 
-	for batch := range slices.Chunk(e.runs, batchSize) {
-		var uses []*memberv1.Use
-		for _, r := range batch {
-			for _, u := range f.precedents(r) {
-				uses = append(uses, useToWire(u))
+	// Which uses count as precedents depends on the callers' former IDs.
+	f.askSuccesses(ctx, e, func(r *run) (uses []recentuse.Use) {
+		for _, id := range r.ids() {
+			if isID(id) {
+				uses = append(uses, recentuse.FormerIDOf(id))
 			}
 		}
-		f.askAll(ctx, e, uses, func(o *memberv1.Outcome) {
-			u := useFromWire(o.Use)
-			e.successes[u] = e.successes[u].Merge(successFromWire(o.Success))
-			e.running[u.Of] = e.running[u.Of] || o.Served
-		})
-	}
+		return uses
+	})
+	f.askSuccesses(ctx, e, func(r *run) []recentuse.Use {
+		uses := []recentuse.Use{r.attempt()} // the answer says whether its destination has a proxy
+		for _, p := range precedents(r, e.formerID) {
+			uses = append(uses, p.Use)
+		}
+		return uses
+	})
 
 	slices.Sort(e.gaps)
-	e.gaps = slices.Compact(e.gaps)
+	slices.Sort(e.crowded)
+	e.gaps, e.crowded = slices.Compact(e.gaps), slices.Compact(e.crowded)
 	return e
 }
 
+func (f *Failing) askSuccesses(ctx context.Context, e *evidence, usesOf func(*run) []recentuse.Use) {
+	var uses []*memberv1.Use
+	for _, r := range e.runs {
+		for _, u := range usesOf(r) {
+			uses = append(uses, useToWire(u))
+		}
+	}
+
+	for batch := range slices.Chunk(uses, 4*batchSize) {
+		f.askAll(ctx, e, batch, func(o *memberv1.Outcome) {
+			u := useFromWire(o.Use)
+			e.successes[u] = e.successes[u].Merge(successFromWire(o.Success))
+
+			since := api.TimeFromWire(o.ServedSince)
+			if earlier, isKnown := e.running[u.Of]; o.Served && (!isKnown || since.Before(earlier)) {
+				e.running[u.Of] = since
+			}
+		})
+	}
+}
+
 func (f *Failing) askAll(ctx context.Context, e *evidence, uses []*memberv1.Use, take func(*memberv1.Outcome)) {
-	req := &memberv1.OwnOutcomesRequest{Uses: uses}
+	req := &memberv1.OwnOutcomesRequest{Uses: uses, TakesReports: true}
 	silent := peers.Question[memberv1.OwnOutcomesRequest, answerPart]{
 		Method: memberv1.Outcomes_OwnOutcomes_FullMethodName, Handler: f.OwnOutcomes, Limit: askTime,
 	}.AskAll(ctx, f.cfg.Self, f.cfg.Cluster, req, func(_ string, part *answerPart) {
-		e.gaps = append(e.gaps, part.Gaps...)
+		e.gaps, e.crowded = append(e.gaps, part.Gaps...), append(e.crowded, part.Crowded...)
 		for _, o := range part.Outcomes {
 			take(o)
 		}
@@ -189,7 +236,7 @@ func successFromWire(s *memberv1.Outcome_Success) recentuse.Success {
 func runToWire(r *run) *memberv1.Outcome {
 	failures := &memberv1.Outcome_Failures{
 		Cause: r.cause, Reason: r.reason, Rule: r.rule, OtherId: r.otherID, Agent: r.agent,
-		Selectors: api.SelectorsToWire(r.selectors), Waiting: r.waiting,
+		Selectors: api.SelectorsToWire(r.selectors), Waiting: r.waiting, ExcusedAt: api.TimeToWire(r.excusedAt),
 	}
 	for _, t := range r.times {
 		failures.Times = append(failures.Times, api.TimeToWire(t))
@@ -202,6 +249,7 @@ func runFromWire(o *memberv1.Outcome) *run {
 	r := &run{
 		use: useFromWire(o.Use), cause: w.GetCause(), reason: w.GetReason(), rule: w.GetRule(),
 		otherID: w.GetOtherId(), agent: w.GetAgent(), waiting: w.GetWaiting(),
+		excusedAt: api.TimeFromWire(w.GetExcusedAt()),
 	}
 	r.selectors, _ = identity.ParseSelectors(w.GetSelectors())
 	for _, t := range w.GetTimes() {

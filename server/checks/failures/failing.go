@@ -2,7 +2,6 @@ package failures
 
 import (
 	"context"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -13,20 +12,23 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/selfreport"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/state"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/recentuse"
 )
 
-// This file and those that follow it hold one rule: a call, an identity or a secret that has worked in the last day,
-// and has only failed for two minutes, is a warning. It is a notice if somebody has taken the access away on purpose.
+// This file and those that follow it hold one rule. Two minutes of only failing, without a deny or a revocation, is a
+// warning if it worked within a day or one of our own programs reports it. Otherwise it is a notice.
 //
-//	failing.go  each member notes the failures that it sees, as package recentuse does for the successes
-//	ask.go      the member that is asked joins what all members know
-//	judge.go    it decides which uses are failing, and changes.go what has led to that
-//	report.go   it words the findings, within the reader's scopes
+//	failing.go   each member notes the failures that it sees, as package recentuse does for the successes
+//	programs.go  it also notes the reports of proxy, files and exec
+//	ask.go       the member that is asked joins what all members know
+//	judge.go     it applies the rule
+//	report.go    it words the findings, within the reader's scopes, and facts.go adds what the state shows
 
 // countEvery is how often a member that knows of failures counts the warnings for its metric.
 const countEvery = 20 * time.Second
@@ -38,8 +40,9 @@ type FailingConfig struct {
 	Cluster peers.Asked
 	Worked  *recentuse.Memory
 
-	// HasProxy reports whether one of this member's agents has a proxy with the SPIFFE ID that should be running.
-	HasProxy func(id string) bool
+	// ProxySince returns since when this member's agents have had a proxy with the SPIFFE ID that should be running.
+	// It returns the zero time if they have none.
+	ProxySince func(id string) time.Time
 	// These are as in Config.
 	HasIdentity func([]identity.Selector) bool
 	HasSecret   func(ids []string, name string) bool
@@ -56,12 +59,12 @@ type Grants interface {
 type Failing struct {
 	memberv1.UnsafeOutcomesServer
 	cfg      FailingConfig
-	changes  changeLog
 	warnings atomic.Int64
 
 	mu sync.Mutex
 	// The uses that this member has seen work have a table of their own, so that strangers cannot push them out.
-	known, others runTable
+	// So have the reports of programs.
+	known, reported, others runTable
 }
 
 // NewFailing starts nothing.
@@ -99,18 +102,23 @@ func (f *Failing) NoteEvent(code string, e *audit.Event) {
 	}
 
 	r := &run{times: []time.Time{f.cfg.Now()}, cause: causeRefused, reason: quoteReason(e.Reason)}
+	r.selectors, _ = identity.ParseSelectors(e.Workload)
+	if e.Who.Kind == "agent" {
+		r.agent = e.Who.ID
+	}
+
 	switch e.Action {
 	case audit.Connect:
 		if t, ok := audit.TrafficOf(e); ok {
-			f.NoteTraffic(&t)
+			f.NoteTraffic("", &t)
 		}
 		return
 	case audit.IssueX509, audit.IssueJWT, audit.IssueWIT:
-		use, isVerified := recentuse.IdentityOf(e)
-		if !isVerified {
+		uses := recentuse.IdentitiesOf(r.selectors, r.agent, string(e.Action))
+		if len(uses) == 0 { // its evidence was not verified
 			return
 		}
-		r.use = use
+		r.use = uses[0]
 		if selectors, noEntry := identity.NoEntrySelectors(e.Reason); noEntry {
 			r.cause, r.reason, r.selectors = causeNoEntry, "", selectors
 		}
@@ -120,25 +128,32 @@ func (f *Failing) NoteEvent(code string, e *audit.Event) {
 		}
 		name, ids := e.Subjects[0], e.Subjects[1:]
 		r.use = recentuse.Use{Kind: recentuse.Secret, By: strings.Join(ids, " "), Of: name}
-		r.blocked = !f.cfg.HasSecret(ids, name)
 		if code == codes.NotFound.String() {
 			r.cause = causeMissing
 		}
 	default:
 		return
 	}
-
-	if len(r.selectors) == 0 {
-		r.selectors, _ = identity.ParseSelectors(e.Workload)
-	}
-	if e.Who.Kind == "agent" {
-		r.agent = e.Who.ID
-	}
 	f.add(r)
 }
 
-// NoteTraffic takes normalized traffic that was denied, or is of the kind identity.TrafficFailed.
-func (f *Failing) NoteTraffic(t *identity.Traffic) {
+// NoteRejectedToken takes the rejection of a token that a Kubernetes cluster has signed, or one of its agents has sent.
+// Such a token proves no service account, so it counts for the whole cluster.
+func (f *Failing) NoteRejectedToken(cluster string, err error) {
+	f.add(&run{
+		use:   recentuse.Use{Kind: recentuse.Tokens, By: cluster},
+		times: []time.Time{f.cfg.Now()}, cause: causeRefused, reason: quote(checks.Reason(err)),
+	})
+}
+
+// NoteTraffic takes normalized traffic that was denied, or is of the kind identity.TrafficFailed. agent has sent it,
+// and may be empty.
+func (f *Failing) NoteTraffic(agent string, t *identity.Traffic) {
+	if report, ok := selfreport.Of(&t.Flow); ok {
+		f.noteReport(t.To, agent, report)
+		return
+	}
+
 	use, ok := recentuse.CallOf(&t.Flow)
 	if !ok || t.Kind == identity.TrafficCut { // the caller's next attempt tells whether it still wants to call
 		return
@@ -166,8 +181,19 @@ func (f *Failing) NoteTraffic(t *identity.Traffic) {
 }
 
 func (f *Failing) add(r *run) {
+	if u := r.attempt(); u.Kind == recentuse.Secret {
+		r.blocked = !f.cfg.HasSecret(strings.Fields(u.By), u.Of)
+	}
+
+	success, hasWorked := f.ownPrecedent(r)
+	if f.prohibition(r) != noExcuse || f.isBlocked(success.ID) {
+		r.excusedAt = r.last()
+	}
+
 	table := &f.others
-	if slices.ContainsFunc(f.precedents(r), func(u recentuse.Use) bool { _, ok := f.cfg.Worked.Last(u); return ok }) {
+	if r.cause == causeReported {
+		table = &f.reported
+	} else if hasWorked {
 		table = &f.known
 	}
 
@@ -178,9 +204,10 @@ func (f *Failing) add(r *run) {
 
 // ownRuns returns copies of the runs that may still go on, those of the known callers first. It forgets the others.
 func (f *Failing) ownRuns() (all []*run) {
-	for _, table := range []*runTable{&f.known, &f.others} {
+	for _, table := range []*runTable{&f.known, &f.reported, &f.others} {
 		for _, r := range f.copyRuns(table) {
-			r.waiting = r.blocked && f.cfg.IsWaiting(strings.Fields(r.use.By), r.use.Of)
+			isRead := r.use.Kind == recentuse.Secret
+			r.waiting = isRead && r.blocked && f.cfg.IsWaiting(strings.Fields(r.use.By), r.use.Of)
 			isOver := f.isRepaired(r) || (!r.waiting && f.cfg.Now().Sub(r.last()).Abs() > maxPause)
 
 			f.mu.Lock()

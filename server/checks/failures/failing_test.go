@@ -1,15 +1,12 @@
 package failures
 
 import (
+	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"testing"
 	"time"
 
-	"google.golang.org/grpc/codes"
-
-	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/mesh/intention"
@@ -47,7 +44,7 @@ func wrongPort(r *identity.Intention) { r.Ports = []uint16{8443} }
 func working(t *testing.T) *twoMembers {
 	w := newTwoMembers(t)
 	w.putIntention("allow", nil)
-	w.b.proxies = []string{apiID}
+	w.b.proxies = map[string]time.Time{apiID: w.now()}
 	w.b.report(allowed)
 	w.pass(time.Hour)
 	return w
@@ -66,16 +63,11 @@ func TestWhichFailingCallsAreWarnings(t *testing.T) {
 	}{
 		"a wrong port": {
 			func(w *twoMembers) { w.putIntention("allow", wrongPort) }, unallowed, warning,
-			"intention allow was edited 2 minutes ago, and now covers calls from " + webID + " to " + apiID +
-				" on port 8443",
+			"Intention allow, which allowed them, now covers calls from " + webID + " to " + apiID + " on port 8443",
 		},
-		"an expiry": {expiring, unallowed, warning, "intention allow expired 2 minutes ago"},
-		"an expiry and its sweep": {
-			func(w *twoMembers) { expiring(w); w.deleteIntention("allow") }, unallowed, warning, "allow expired",
-		},
-		"an edit that replaces the record": {
-			func(w *twoMembers) { w.deleteIntention("allow"); w.putIntention("next", wrongPort) },
-			unallowed, warning, "was edited",
+		"an expiry": {expiring, unallowed, warning, "which allowed them, expired 2 minutes ago"},
+		"a deletion": {
+			func(w *twoMembers) { w.deleteIntention("allow") }, unallowed, warning, "was deleted or has expired",
 		},
 		"a program on a new port": {
 			nil, func(t *identity.Traffic) { unallowed(t); t.Port = 81 }, warning, "went to another port",
@@ -83,10 +75,13 @@ func TestWhichFailingCallsAreWarnings(t *testing.T) {
 		"a caller with a new ID": {
 			func(w *twoMembers) {
 				w.putEntry("web", nil)
+				w.b.asks("1")
+				w.pass(time.Minute)
 				w.putEntry("web", func(e *identity.Entry) { e.SPIFFEID = webID + "2" })
+				w.b.asks("1")
 			},
 			func(t *identity.Traffic) { unallowed(t); t.From = webID + "2" },
-			warning, "had the SPIFFE ID " + webID + " until entry web was edited",
+			warning, "had the SPIFFE ID " + webID + " when it worked",
 		},
 		"a narrower HTTP intention": {
 			func(w *twoMembers) {
@@ -101,15 +96,9 @@ func TestWhichFailingCallsAreWarnings(t *testing.T) {
 		"a wrong address in the route": {nil, callerSees(apiID, identity.FailedUnreachable), warning, "cannot connect"},
 		"a rejected SVID":              {nil, callerSees(apiID, identity.FailedRejected), warning, "rejected"},
 
-		"a deletion": {
-			func(w *twoMembers) { w.deleteIntention("allow") }, unallowed, notice, "allow was deleted 2 minutes ago",
-		},
-		"a deletion beside an older intention": {
-			func(w *twoMembers) {
-				w.deleteIntention("allow")
-				w.putIntention("another", func(r *identity.Intention) { r.From = otherID })
-			},
-			unallowed, notice, "was deleted",
+		"a deny of a call that fails for another cause": {
+			func(w *twoMembers) { w.putIntention("block", func(r *identity.Intention) { r.Action = identity.Deny }) },
+			programDown, notice, "The deny is intention block",
 		},
 		"a deny": {
 			func(w *twoMembers) { w.putIntention("block", func(r *identity.Intention) { r.Action = identity.Deny }) },
@@ -286,72 +275,83 @@ func TestSuccessIsRememberedAfterARestart(t *testing.T) {
 		m.start()
 	}
 	w.keep(failingTime, func() { w.a.report(unallowed) })
-	w.want(checks.Warning, "intention allow was edited, and now")
+	w.want(checks.Warning, "which allowed them, now covers")
 }
 
-func TestExpiryAndDeletionStayApartAfterARestart(t *testing.T) {
+// The success that follows a repair is reported up to a minute later.
+func TestFindingDoesNotGetWorseAfterTheRepair(t *testing.T) {
 	for name, c := range map[string]struct {
-		isDeleted, isAudited, restartsAll bool
-		severity, words                   string
+		damage, repair func(*twoMembers)
+		failure        func(*identity.Traffic)
 	}{
-		"an expiry":                     {false, false, true, checks.Warning, "intention allow probably expired"},
-		"an expiry that a member saw":   {false, false, false, checks.Warning, "intention allow probably expired"},
-		"a deletion in an audit log":    {true, true, true, checks.Notice, "allow was deleted 2 minutes ago"},
-		"a deletion without audit file": {true, false, false, checks.Notice, "allow was deleted 2 minutes ago"},
+		"a scale from zero": {
+			func(w *twoMembers) { clear(w.b.proxies) }, func(w *twoMembers) { w.b.proxies[apiID] = w.now() },
+			callerSees(apiID, identity.FailedUnreachable),
+		},
+		"a lifted block": {
+			func(w *twoMembers) {
+				w.revocations = w.revocations.With(revocation.Record{ID: webID, BlockUntil: w.now().Add(time.Hour)})
+			},
+			func(w *twoMembers) { w.revocations = nil }, callerSees(apiID, identity.FailedRejected),
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := working(t)
-			if !c.isDeleted {
-				w.putIntention("allow", func(r *identity.Intention) { r.ExpiresAt = w.now() })
-			}
-			w.deleteIntention("allow")
-			if c.isAudited {
-				w.b.log = append(w.b.log, audit.Event{
-					Action: "admin.delete_intention", Outcome: audit.OK, Who: audit.Who{Kind: "admin"},
-					Subjects: []string{"allow", webID, apiID}, Time: w.now(),
-				})
-			}
+			c.damage(w)
+			w.keep(5*time.Minute, func() { w.b.report(c.failure) })
+			w.want(checks.Notice)
 
-			w.a.stop()
-			w.a.start()
-			if c.restartsAll {
-				w.b.stop()
-				w.b.start()
-			}
-			w.keep(failingTime, func() { w.a.report(unallowed) })
-			w.want(c.severity, c.words)
+			c.repair(w)
+			w.keep(time.Minute, func() {
+				w.b.report(c.failure)
+				w.want(checks.Notice, "Until less than two minutes ago")
+			})
+			w.keep(90*time.Second, func() { w.b.report(c.failure) })
+			w.want(checks.Warning)
 		})
 	}
 }
 
-func TestEarlierVersionThatIsLostByItselfIsAWarning(t *testing.T) {
-	for name, c := range map[string]struct {
-		versions        int
-		hasExpired      bool
-		severity, words string
-	}{
-		"pushed out": {secret.MaxVersions, false, checks.Warning, "pushed out the oldest"},
-		"expired":    {2, true, checks.Warning, "an earlier version of the secret expired"},
-		"destroyed":  {2, false, checks.Notice, "was deleted"},
-	} {
-		t.Run(name, func(t *testing.T) {
-			w := newTwoMembers(t)
-			w.allowSecret()
-			w.b.reads(webID)
-			w.pass(time.Minute)
+func TestFewDeniedCallsToAnotherPortAreNoWarning(t *testing.T) {
+	w := working(t)
+	for range minDistantFailures - 1 {
+		w.pass(time.Minute)
+		w.a.report(func(t *identity.Traffic) { unallowed(t); t.Port = 22 })
+	}
+	w.want(checks.Notice)
+}
 
-			versions := slices.Repeat([]secret.Version{{CreatedAt: w.now()}}, c.versions)
-			if c.hasExpired {
-				versions[0].ExpiresAt = w.now()
-			}
-			w.secrets["shop/key"].Versions = versions
-			w.keep(failingTime, func() {
-				w.a.record(codes.NotFound, audit.Event{
-					Action: audit.ReadSecret, Outcome: audit.Refused, Subjects: []string{"shop/key", webID},
-				})
-			})
-			w.want(c.severity, c.words)
-		})
+func TestKubernetesClusterWhoseTokensAreAllRejected(t *testing.T) {
+	w := newTwoMembers(t)
+	w.putEntry("web", nil)
+	reject := func() {
+		for _, cluster := range []string{"east", "west"} {
+			w.a.NoteRejectedToken(cluster, errors.New("the token is for audience other"))
+		}
+	}
+	w.b.asks("1", "k8s:cluster:east")
+	w.keep(failingTime, reject)
+	w.want(checks.Warning, "all tokens of this cluster's pods have been rejected", "audience other")
+
+	w.pass(time.Second)
+	w.b.asks("1", "k8s:cluster:east")
+	w.keep(0, reject)
+	w.want("")
+}
+
+func TestOneSourcesFailuresLeaveRoomForAnothers(t *testing.T) {
+	var table runTable
+	fail := func(source string, port int) {
+		table.add(&run{use: recentuse.Use{By: source, Port: uint16(port)}, times: []time.Time{time.Now()}})
+	}
+	for i := range 2 * maxCallers {
+		fail(fmt.Sprint(otherID, i%16), i)
+	}
+	fail(webID, 80)
+
+	if len(table.bySource[webID]) != 1 || len(table.runs) != maxCallers || table.dropped.IsZero() {
+		t.Errorf("the table has %d runs and %d of web, want %d and 1, and a note of the loss",
+			len(table.runs), len(table.bySource[webID]), maxCallers)
 	}
 }
 
@@ -396,34 +396,19 @@ func TestWhichLostIdentitiesAreWarnings(t *testing.T) {
 		change          func(*twoMembers)
 		severity, words string
 	}{
-		"an edit": {func(w *twoMembers) { w.putEntry("web", otherUser) }, checks.Warning, "entry web was edited"},
-		"a replacement": {
-			func(w *twoMembers) { w.deleteEntry("web"); w.putEntry("next", otherUser) }, checks.Warning, "was edited",
-		},
-		"a replacement that is created first": {
-			func(w *twoMembers) { w.putEntry("next", otherUser); w.deleteEntry("web") }, checks.Warning, "was edited",
-		},
-		"a deletion, and later another entry": {
-			func(w *twoMembers) { w.deleteEntry("web"); w.pass(2 * replaceTime); w.putEntry("next", otherUser) },
-			checks.Notice, "entry web was deleted",
-		},
-		"a deletion, and many entries for another ID": {
-			func(w *twoMembers) {
-				w.deleteEntry("web")
-				for i := range maxChanges + 1 {
-					w.putEntry(fmt.Sprint(i), func(e *identity.Entry) { otherUser(e); e.SPIFFEID = otherID })
-				}
-			},
-			checks.Notice, "entry web was deleted",
-		},
+		"an edit": {func(w *twoMembers) { w.putEntry("web", otherUser) }, checks.Warning, "has been edited since"},
 		"an expiry": {
-			func(w *twoMembers) {
-				w.putEntry("web", func(e *identity.Entry) { e.ExpiresAt = w.now() })
-				w.deleteEntry("web")
-			},
-			checks.Warning, "entry web expired",
+			func(w *twoMembers) { w.putEntry("web", func(e *identity.Entry) { e.ExpiresAt = w.now() }) },
+			checks.Warning, "entry web, which expired",
 		},
-		"a deletion": {func(w *twoMembers) { w.deleteEntry("web") }, checks.Notice, "entry web was deleted"},
+		"a deletion": {func(w *twoMembers) { w.deleteEntry("web") }, checks.Warning, "entry web, which was deleted"},
+		"a block": {
+			func(w *twoMembers) {
+				w.deleteEntry("web")
+				w.revocations = w.revocations.With(revocation.Record{ID: webID, BlockUntil: w.now().Add(time.Hour)})
+			},
+			checks.Notice, "A revocation is in effect",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newTwoMembers(t)
@@ -442,6 +427,21 @@ func TestWhichLostIdentitiesAreWarnings(t *testing.T) {
 	}
 }
 
+func TestReplacedPodGetsTheWarningOfItsServiceAccount(t *testing.T) {
+	pod := func(account, name identity.Selector) []identity.Selector {
+		return []identity.Selector{"k8s:cluster:east", "k8s:ns:shop", "k8s:sa:" + account, "k8s:pod-name:" + name}
+	}
+	w := newTwoMembers(t)
+	w.putEntry("web", nil)
+	w.b.asks("1", pod("web", "web-1")...)
+	w.deleteEntry("web")
+	w.keep(failingTime, func() {
+		w.a.asks("1", pod("web", "web-2")...)
+		w.a.asks("1", pod("other", "web-1")...)
+	})
+	w.want(checks.Warning, `a pod with the service account "web"`)
+}
+
 func (w *twoMembers) allowSecret() {
 	w.policies = []secret.Policy{{Prefix: "shop/", ID: webID, Can: []secret.Capability{secret.Read}}}
 	w.secrets["shop/key"] = &secret.Secret{Versions: []secret.Version{{Number: 1}}}
@@ -453,15 +453,15 @@ func TestWhichLostSecretsAreWarnings(t *testing.T) {
 		severity, words string
 	}{
 		"an edited policy": {
-			func(w *twoMembers) { w.policies[0].Can = []secret.Capability{secret.List} }, checks.Warning, "was edited",
+			func(w *twoMembers) { w.policies[0].Can = []secret.Capability{secret.List} }, checks.Warning, "policy",
 		},
 		"an expiry": {
 			func(w *twoMembers) { w.secrets["shop/key"].Versions[0].ExpiresAt = w.now() },
 			checks.Warning, "newest version expired",
 		},
-		"a deleted policy":   {func(w *twoMembers) { w.policies = nil }, checks.Notice, "was deleted"},
+		"a deleted policy":   {func(w *twoMembers) { w.policies = nil }, checks.Warning, "policy"},
 		"a deny":             {func(w *twoMembers) { w.policies[0].Deny = true }, checks.Notice, "The deny is"},
-		"a destroyed secret": {func(w *twoMembers) { clear(w.secrets) }, checks.Notice, "was deleted"},
+		"a destroyed secret": {func(w *twoMembers) { clear(w.secrets) }, checks.Warning, "no longer exists"},
 	} {
 		for _, waits := range []bool{false, true} {
 			t.Run(fmt.Sprint(name, ", waits: ", waits), func(t *testing.T) {

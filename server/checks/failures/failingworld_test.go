@@ -56,7 +56,7 @@ type testMember struct {
 	world    *twoMembers
 	name     string
 	log      []audit.Event
-	proxies  []string
+	proxies  map[string]time.Time
 	listener *bufconn.Listener
 	stop     func()
 }
@@ -101,7 +101,7 @@ func (m *testMember) start() {
 	m.Failing = NewFailing(FailingConfig{
 		Self:  peers.Self{MemberID: m.name, Now: w.now, Log: slog.New(slog.DiscardHandler)},
 		State: w, Cluster: network{w}, Worked: memory,
-		HasProxy: func(id string) bool { return slices.Contains(m.proxies, id) }, HasIdentity: w.hasIdentity,
+		ProxySince: func(id string) time.Time { return m.proxies[id] }, HasIdentity: w.hasIdentity,
 		HasSecret: w.hasSecret, IsWaiting: func([]string, string) bool { return w.waiting },
 	})
 
@@ -151,15 +151,6 @@ func (w *twoMembers) DecideSecret(ids []string, name string, c secret.Capability
 	return secret.NewPolicies(w.policies...).Decide(ids, name, c)
 }
 
-func (w *twoMembers) SecretPolicy(prefix string, id identity.Pattern) (*secret.Policy, bool) {
-	for _, p := range w.policies {
-		if p.Key() == secret.PolicyKey(prefix, id) {
-			return &p, true
-		}
-	}
-	return nil, false
-}
-
 func (w *twoMembers) Secret(name string) (*secret.Secret, error) {
 	if w.secrets[name] == nil {
 		return nil, identity.ErrNotFound
@@ -181,11 +172,6 @@ func (w *twoMembers) hasIdentity(sel []identity.Selector) bool {
 	return false
 }
 
-func (w *twoMembers) apply(c identity.Change) {
-	w.a.Apply([]identity.Change{c})
-	w.b.Apply([]identity.Change{c})
-}
-
 // putIntention creates or edits an allow from web to api on port 80, with the given differences.
 func (w *twoMembers) putIntention(id string, edit func(*identity.Intention)) {
 	w.revision++
@@ -195,12 +181,10 @@ func (w *twoMembers) putIntention(id string, edit func(*identity.Intention)) {
 	if edit != nil {
 		edit(r)
 	}
-	w.apply(identity.Change{OldIntention: w.intentions[id], NewIntention: r})
 	w.intentions[id] = r
 }
 
 func (w *twoMembers) deleteIntention(id string) {
-	w.apply(identity.Change{OldIntention: w.intentions[id]})
 	delete(w.intentions, id)
 }
 
@@ -211,12 +195,10 @@ func (w *twoMembers) putEntry(id string, edit func(*identity.Entry)) {
 	if edit != nil {
 		edit(e)
 	}
-	w.apply(identity.Change{OldEntry: w.entries[id], NewEntry: e})
 	w.entries[id] = e
 }
 
 func (w *twoMembers) deleteEntry(id string) {
-	w.apply(identity.Change{OldEntry: w.entries[id]})
 	delete(w.entries, id)
 }
 
@@ -237,7 +219,7 @@ func (m *testMember) report(edit func(*identity.Traffic)) {
 	}
 	edit(&t)
 	if t.Kind == identity.TrafficFailed {
-		m.NoteTraffic(&t)
+		m.NoteTraffic(nodeID, &t)
 		return
 	}
 	m.record(codes.OK, audit.ConnectEvent(t))
@@ -270,7 +252,7 @@ func (m *testMember) reads(id string) {
 		e.Reason = identity.ErrNotFound.Error()
 		m.record(codes.NotFound, e)
 	default:
-		e.Outcome, e.Details = audit.OK, audit.Details{{Key: "policy", Value: d.Policy.Key()}}
+		e.Outcome = audit.OK
 		m.record(codes.OK, e)
 	}
 }

@@ -1,6 +1,6 @@
 // Package failures remembers the agents and workloads that this member keeps refusing, and reports them in countersign
 // check. It looks at the outcomes of calls, so it needs no list of the causes. A Tracker reports one member's
-// refusals. A Failing joins what all members know, and warns of the calls, identities and secrets that used to work.
+// refusals. A Failing joins what all members know, and warns of the calls, identities and secrets that keep failing.
 //
 // Anybody can ask to be attested, and must not be able to raise an alarm that way. A caller therefore causes a warning
 // only if its evidence has been verified, and the installation expects it to be an agent. The other callers, such as

@@ -10,13 +10,32 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/selfreport"
 	"countersign.io/countersign/mesh/intention"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/calls/skipmembers"
 	"countersign.io/countersign/server/checks/recentuse"
 )
 
-// maxIDs is how many of a workload's SPIFFE IDs are searched for the earlier reads of a secret.
-const maxIDs = 4
+const (
+	// maxIDs is how many of a workload's SPIFFE IDs are searched for the earlier reads of a secret.
+	maxIDs = 4
+	// minDistantFailures is how many failures it takes if only a similar use has worked, such as a call to another
+	// port. A few denied calls of a known caller are somebody's test.
+	minDistantFailures = 5
+)
+
+// excuse is a fact that keeps a lasting failure from being a warning.
+type excuse int
+
+const (
+	noExcuse excuse = iota
+	denied
+	revoked
+	stopped    // no proxy of the destination is running, and none has crashed
+	recovering // one of those has ended less than failingTime ago, and the next success may not be reported yet
+	stranger   // a proxy refuses a local user, which anybody on its machine can cause
+)
 
 // harm is a use that has only failed for failingTime.
 type harm struct {
@@ -27,23 +46,31 @@ type harm struct {
 	precedent recentuse.Use
 	success   recentuse.Success
 	workedAt  time.Time
-	change    change
+
+	excuse     excuse
+	isReported bool  // by one of our own programs
+	detail     *harm // that report, if the member has seen the same failure
 }
 
 func (h *harm) hasWorked() bool { return !h.success.Allowed.IsZero() }
 
-func (h *harm) isWarning() bool { return h.hasWorked() && !h.change.kind.isDeliberate() }
+// isWarning is the rule.
+func (h *harm) isWarning() bool { return (h.hasWorked() || h.isReported) && h.excuse == noExcuse }
 
 // find returns what is failing in the whole cluster, the warnings first, and says what may be missing.
-func (f *Failing) find(ctx context.Context) (all []*harm, gaps []string) {
-	ctx = skipmembers.Ensure(ctx)
-	e := f.gather(ctx)
+func (f *Failing) find(ctx context.Context) (all []*harm, e *evidence) {
+	e = f.gather(skipmembers.Ensure(ctx))
 	for _, r := range e.runs {
 		if h := f.judge(r, e); h != nil {
 			all = append(all, h)
 		}
 	}
-	f.findDeletions(ctx, all)
+
+	// The check refused-workloads has the identities and secrets that never worked. The name of a caller without a
+	// proxy proves nothing.
+	all = slices.DeleteFunc(joinReports(all), func(h *harm) bool {
+		return !h.hasWorked() && !h.isReported && (!h.isCall() || !isID(h.use.By))
+	})
 
 	rank := func(h *harm) int {
 		return slices.Index([]bool{h.isWarning(), h.hasWorked(), true}, true)
@@ -51,16 +78,35 @@ func (f *Failing) find(ctx context.Context) (all []*harm, gaps []string) {
 	slices.SortStableFunc(all, func(a, b *harm) int { return rank(a) - rank(b) })
 
 	listed := map[recentuse.Use]bool{}
-	all = slices.DeleteFunc(all, func(h *harm) bool {
+	return slices.DeleteFunc(all, func(h *harm) bool {
 		isRepeated := listed[h.group()]
 		listed[h.group()] = true
 		return isRepeated
-	})
+	}), e
+}
 
-	if len(e.runs) == 0 {
-		return nil, nil
+// joinReports makes one harm of a report and of the failing read or call that it is about.
+func joinReports(all []*harm) []*harm {
+	seen := map[recentuse.Use]*harm{}
+	for _, h := range all {
+		switch u := h.use; u.Kind {
+		case recentuse.Pair:
+			seen[u.Pair()] = h
+		case recentuse.Secret:
+			for id := range strings.FieldsSeq(u.By) {
+				seen[recentuse.Use{Kind: recentuse.Secret, By: id, Of: u.Of}] = h
+			}
+		}
 	}
-	return all, e.gaps
+
+	return slices.DeleteFunc(all, func(h *harm) bool {
+		same := seen[h.attempt()]
+		if h.use.Kind != recentuse.Report || same == nil || same.detail != nil {
+			return false
+		}
+		same.isReported, same.detail = true, h
+		return true
+	})
 }
 
 // group is equal for the runs that share a finding: the requests to one port, and the replicas of one workload.
@@ -71,28 +117,29 @@ func (h *harm) group() recentuse.Use {
 	case recentuse.Identity:
 		workload := workloadTopic(h.agent, h.selectors)
 		return recentuse.Use{Kind: recentuse.Identity, By: workload.source, Of: workload.detail, Detail: h.success.ID}
+	case recentuse.Report:
+		return recentuse.Use{Kind: recentuse.Report, By: h.use.By, Detail: h.use.Detail}
 	}
 	return h.use
 }
 
-// judge returns nil if the use has worked lately after all, or if another check reports it.
+// judge returns nil if the use has worked lately after all.
 func (f *Failing) judge(r *run, e *evidence) *harm {
-	h, now := &harm{run: r}, f.cfg.Now()
+	h, now := &harm{run: r, isReported: r.use.Kind == recentuse.Report}, f.cfg.Now()
 	var workedAt time.Time
-	for _, u := range f.precedents(r) {
-		s := e.successes[u]
+	for _, p := range precedents(r, e.formerID) {
+		s := e.successes[p.Use]
 		at := s.Allowed
 		if r.cause == causeProgram {
 			at = s.Answered
 		}
 
 		// A caller that goes on calling one port has never had to get through to another.
-		triesOtherPort := r.use.Kind == recentuse.Port && u.Kind == recentuse.Pair && at.After(r.times[0])
-		if at.IsZero() || triesOtherPort {
+		if at.IsZero() || (p.isDistant && (at.After(r.times[0]) || r.isSparse())) {
 			continue
 		}
-		if workedAt.IsZero() || (r.use.Kind == recentuse.Secret && at.After(workedAt)) {
-			h.precedent, h.success, workedAt = u, s, at
+		if workedAt.IsZero() || (p.Kind == recentuse.Secret && at.After(workedAt)) {
+			h.precedent, h.success, workedAt = p.Use, s, at
 		}
 	}
 
@@ -109,50 +156,151 @@ func (f *Failing) judge(r *run, e *evidence) *harm {
 	if now.Sub(workedAt) > recentuse.Window {
 		h.precedent, h.success = recentuse.Use{}, recentuse.Success{}
 	}
-
-	// The check refused-workloads has the identities and secrets that never worked. The name of a caller without a
-	// proxy proves nothing.
-	if !h.hasWorked() && (!h.isCall() || !isID(r.use.By)) {
-		return nil
-	}
-	h.change = f.changeBefore(h, e)
+	h.excuse = f.excuseOf(h, e)
 	return h
 }
 
+func (r *run) isSparse() bool { return !r.waiting && len(r.times) < minDistantFailures }
+
 func (r *run) isCall() bool {
-	return r.use.Kind != recentuse.Identity && r.use.Kind != recentuse.Secret
+	calls := []recentuse.Kind{recentuse.Connection, recentuse.Request, recentuse.Port, recentuse.Pair}
+	return slices.Contains(calls, r.use.Kind)
 }
 
-// precedents returns the uses whose success shows that a run's use has worked, the most similar one first. A mistake
-// often changes what tells uses apart, such as the port or the caller's ID.
-func (f *Failing) precedents(r *run) (all []recentuse.Use) {
-	u := r.use
-	switch u.Kind {
-	case recentuse.Identity:
-		return []recentuse.Use{u}
-	case recentuse.Secret:
-		ids := strings.Fields(u.By)
-		for _, id := range ids[:min(len(ids), maxIDs)] {
-			all = append(all, recentuse.Use{Kind: recentuse.Secret, By: id, Of: u.Of})
-		}
-	case recentuse.Request:
-		all = []recentuse.Use{u, {Kind: recentuse.Connection, By: u.By, Of: u.Of, Port: u.Port}}
-	case recentuse.Pair:
-		all = []recentuse.Use{u.Pair()}
-		if r.otherID != "" {
-			all = append(all, recentuse.Use{Kind: recentuse.Pair, By: u.By, Of: r.otherID})
-		}
-	default:
-		all = []recentuse.Use{u, u.Pair()}
+// excuseOf counts only the failures since the last excuse has ended. Otherwise a notice would turn into a warning just
+// when somebody lifts the deny or starts the destination, because the success is reported up to a minute later.
+func (f *Failing) excuseOf(h *harm, e *evidence) excuse {
+	u := h.attempt()
+	if x := f.prohibition(h.run); x != noExcuse {
+		return x
+	}
+	switch {
+	case f.isBlocked(h.success.ID):
+		return revoked
+	case f.denyOf(u) != nil:
+		return denied
+	case h.report().Cause == selfreport.OtherUser:
+		return stranger
 	}
 
-	for _, earlier := range slices.Clone(all) {
-		if c := f.changes.renaming(earlier.By); c != nil {
-			earlier.By = c.OldEntry.SPIFFEID
-			all = append(all, earlier)
+	excusedUntil := h.excusedAt
+	isAnswered := h.cause == causeOtherID || h.report().Cause == selfreport.RouteOtherID
+	if u.Kind == recentuse.Pair && !isAnswered {
+		started, isRunning := e.running[u.Of]
+		if !isRunning {
+			return stopped
+		}
+		if started.After(excusedUntil) {
+			excusedUntil = started
+		}
+	}
+	if _, hasLasted := h.failingSince(excusedUntil, f.cfg.Now()); !hasLasted {
+		return recovering
+	}
+	return noExcuse
+}
+
+// prohibition returns denied or revoked if the latest failure of a run has such a cause. It is cheap enough to ask at
+// every failure.
+func (f *Failing) prohibition(r *run) excuse {
+	u := r.attempt()
+	ids := strings.Fields(u.By)
+	switch {
+	case f.isBlocked(append(ids, u.Of)...) || (r.isCall() && isRevocation(r.reason)):
+		return revoked
+	case r.isCall() && r.reason == intention.ReasonDenied:
+		return denied
+	case u.Kind == recentuse.Secret:
+		if d := f.cfg.State.DecideSecret(ids, u.Of, secret.Read); !d.Allowed && d.Policy != nil && d.Policy.Deny {
+			return denied
+		}
+	}
+	return noExcuse
+}
+
+// isRevocation recognizes the reasons of proxies. They are in signed audit logs, so they cannot change.
+func isRevocation(reason string) bool {
+	reason = strings.TrimPrefix(reason, identity.FailedHandshake+": ")
+	return reason == "the peer's SVID is revoked" || reason == "the peer's authority is revoked"
+}
+
+// denyOf returns the deny intention that matches a call now, or nil.
+func (f *Failing) denyOf(u recentuse.Use) *identity.Intention {
+	if d, ok := f.decide(u); ok && d.Verdict == intention.Denied {
+		return d.Rule
+	}
+	return nil
+}
+
+// decide applies the present intentions to a use, and returns false unless that is a call between two SPIFFE IDs.
+func (f *Failing) decide(u recentuse.Use) (intention.Decision, bool) {
+	if u.Kind == recentuse.Report || !isID(u.By) || !isID(u.Of) {
+		return intention.Decision{}, false
+	}
+
+	q := intention.Query{From: u.By, To: u.Of, Port: u.Port}
+	if u.Kind == recentuse.Request {
+		method, path, _ := strings.Cut(u.Detail, " ")
+		q.Request = new(intention.NewRequest(method, path, "", nil))
+	}
+	return intention.NewSet(f.cfg.State.IntentionsTo(u.Of)).Decide(q, f.cfg.Now()), true
+}
+
+// precedent is a use whose success shows that a failing one has worked.
+type precedent struct {
+	recentuse.Use
+	// isDistant is set if it may well work although the failing use never has.
+	isDistant bool
+}
+
+// precedents returns the most similar use first. A mistake often changes what tells uses apart, such as the port or the
+// caller's ID. formerID returns the SPIFFE ID that a workload had before the given one, or nothing.
+func precedents(r *run, formerID func(id string) string) (all []precedent) {
+	add := func(u recentuse.Use, isDistant bool) { all = append(all, precedent{u, isDistant}) }
+	switch u := r.use; u.Kind {
+	case recentuse.Report:
+		if r.report().Cause == selfreport.SecretUnavailable { // other runs of the command may get the secret
+			add(r.attempt(), false)
+		}
+		return all
+	case recentuse.Tokens:
+		add(u, false)
+		return all
+	case recentuse.Identity:
+		add(u, false)
+		for _, similar := range recentuse.IdentitiesOf(r.selectors, r.agent, u.Detail) {
+			add(similar, false)
+		}
+		return all
+	case recentuse.Secret:
+		for _, id := range r.ids() {
+			add(recentuse.Use{Kind: recentuse.Secret, By: id, Of: u.Of}, false)
+		}
+	case recentuse.Request:
+		add(u, false)
+		add(recentuse.Use{Kind: recentuse.Connection, By: u.By, Of: u.Of, Port: u.Port}, false)
+	case recentuse.Pair:
+		add(u.Pair(), false)
+		if r.otherID != "" {
+			add(recentuse.Use{Kind: recentuse.Pair, By: u.By, Of: r.otherID}, false)
+		}
+	default:
+		add(u, false)
+		add(u.Pair(), true)
+	}
+
+	for _, p := range slices.Clone(all) {
+		if p.By = formerID(p.By); p.By != "" {
+			add(p.Use, true)
 		}
 	}
 	return all
+}
+
+// ids returns the caller's SPIFFE ID, or the first ones of a workload that asks for a secret.
+func (r *run) ids() []string {
+	ids := strings.Fields(r.use.By)
+	return ids[:min(len(ids), maxIDs)]
 }
 
 // isRepaired reports whether the state shows that the next attempt will work, so that no finding has to wait for it.
@@ -160,23 +308,25 @@ func (f *Failing) isRepaired(r *run) bool {
 	switch u := r.use; {
 	case r.cause == causeNoEntry:
 		return f.cfg.HasIdentity(r.selectors)
+	case r.cause == causeReported:
+		return f.isReportRepaired(r)
 	case r.blocked:
 		return f.cfg.HasSecret(strings.Fields(u.By), u.Of)
-	case r.cause == causeDenied && isID(u.By) && isID(u.Of) && r.reason == intention.ReasonNoRule:
-		q := intention.Query{From: u.By, To: u.Of, Port: u.Port}
-		if u.Kind == recentuse.Request {
-			method, path, _ := strings.Cut(u.Detail, " ")
-			q.Request = new(intention.NewRequest(method, path, "", nil))
-		}
-		return intention.NewSet(f.cfg.State.IntentionsTo(u.Of)).Decide(q, f.cfg.Now()).Verdict != intention.Denied
+	case r.cause == causeDenied && r.reason == intention.ReasonNoRule:
+		d, ok := f.decide(u)
+		return ok && d.Verdict != intention.Denied
 	}
 	return false
 }
 
-func compareRuns(a, b *run) int {
-	x, y := a.use, b.use
-	return cmp.Or(cmp.Compare(x.By, y.By), cmp.Compare(x.Of, y.Of), cmp.Compare(x.Port, y.Port),
-		cmp.Compare(x.Kind, y.Kind), cmp.Compare(x.Detail, y.Detail))
+// inTurns sorts runs so that their sources take turns. A limit on their number then costs each source the same.
+func inTurns(runs []*run) {
+	slices.SortFunc(runs, func(a, b *run) int {
+		x, y := a.use, b.use
+		return cmp.Or(cmp.Compare(x.By, y.By), cmp.Compare(x.Of, y.Of), cmp.Compare(x.Port, y.Port),
+			cmp.Compare(x.Kind, y.Kind), cmp.Compare(x.Detail, y.Detail))
+	})
+	recentuse.TakeTurns(runs, (*run).source)
 }
 
 func isID(text string) bool {
@@ -191,10 +341,4 @@ func (f *Failing) isBlocked(ids ...string) bool {
 		id, err := spiffeid.FromString(text)
 		return err == nil && set.Blocks(id, f.cfg.Now()) != nil
 	})
-}
-
-// policyOf splits the key of a secret policy.
-func policyOf(key string) (prefix string, id identity.Pattern) {
-	prefix, pattern, _ := strings.Cut(key, " ")
-	return prefix, identity.Pattern(pattern)
 }

@@ -1,6 +1,7 @@
 package failures
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"fmt"
@@ -30,15 +31,18 @@ type reader struct {
 	scopes  scope.Set
 	limited bool
 	now     time.Time
+
+	state  Grants
+	denyOf func(recentuse.Use) *identity.Intention
 }
 
 // Examine reports the calls, identities and secrets that keep failing anywhere in the cluster. A scoped admin gets
 // those that it could also find in the audit log.
 func (f *Failing) Examine(ctx context.Context, x *checks.Report) {
-	r := reader{now: f.cfg.Now()}
+	r := reader{now: f.cfg.Now(), state: f.cfg.State, denyOf: f.denyOf}
 	r.scopes, r.limited = scope.From(ctx)
 
-	all, gaps := f.find(ctx)
+	all, e := f.find(ctx)
 	counts, limits := map[string]int{}, map[string]int{checks.Warning: maxWarnings, checks.Notice: maxNotices}
 	for _, h := range all {
 		if !r.sees(h) {
@@ -64,15 +68,18 @@ func (f *Failing) Examine(ctx context.Context, x *checks.Report) {
 	}
 
 	// A scoped admin must not learn from this notice that another team's workloads are failing.
-	if len(gaps) > 0 && (!r.limited || len(counts) > 0) {
-		checks.ShowToScope(ctx, x, finding.Finding{
-			Severity: checks.Notice,
-			Subject:  place.Cluster(),
-			Problem: "some workloads are failing, and it may not be known whether they worked before, because " +
-				strings.Join(gaps, ", and "),
-			Remedy: "check again later",
-		})
+	if len(e.runs) == 0 || len(e.gaps) == 0 || (r.limited && len(counts) == 0) {
+		return
 	}
+	problem := "some workloads are failing, and the findings about them may be incomplete, because " +
+		strings.Join(e.gaps, ", and ")
+	crowded := slices.DeleteFunc(e.crowded, func(id string) bool { return r.limited && !r.scopes.HasID(id) })
+	if len(crowded) > 0 {
+		problem += ". The dropped successes are those of " + strings.Join(crowded, ", ")
+	}
+	checks.ShowToScope(ctx, x, finding.Finding{
+		Severity: checks.Notice, Subject: place.Cluster(), Problem: problem, Remedy: "check again later",
+	})
 }
 
 func (r reader) sees(h *harm) bool {
@@ -80,6 +87,10 @@ func (r reader) sees(h *harm) bool {
 	switch {
 	case !r.limited:
 		return true
+	case u.Kind == recentuse.Tokens:
+		return false
+	case u.Kind == recentuse.Report: // the reporter chooses the names in it, and must not reach other teams that way
+		return r.scopes.HasID(u.By)
 	case u.Kind == recentuse.Identity:
 		return r.scopes.HasWorkload(h.selectors) || r.scopes.HasID(h.success.ID)
 	case u.Kind == recentuse.Secret:
@@ -104,18 +115,26 @@ func (r reader) describe(h *harm) finding.Finding {
 		w = r.describeIdentity(h)
 	case recentuse.Secret:
 		w = r.describeSecret(h)
+	case recentuse.Tokens:
+		w = r.describeTokens(h)
+	case recentuse.Report:
+		w = r.describeReport(h)
 	default:
 		w = r.describeCall(h)
 	}
 
-	if text := r.describeChange(h); text != "" {
+	if text := cmp.Or(r.describeExcuse(h), r.describeDifference(h)); text != "" {
 		w.problem += ". " + text
 	}
 
 	severity, condition := checks.Notice, "if the calls should work, "
 	if h.isWarning() {
 		severity, condition = checks.Warning, ""
-	} else if h.change.kind.isDeliberate() {
+		w.remedy += ". If the failures are intended, stop the workload"
+		if kind := h.attempt().Kind; h.isCall() || kind == recentuse.Pair || kind == recentuse.Secret {
+			w.remedy += " or write a deny"
+		}
+	} else if h.excuse != noExcuse {
 		condition = "if that was intended, no action is needed. Otherwise, "
 	}
 	return finding.Finding{
@@ -145,7 +164,7 @@ func (r reader) describeCall(h *harm) wording {
 		command: "countersign intention traffic --since 1h",
 	}
 	if u.Kind == recentuse.Pair { // the audit log has nothing of a call that never reached its destination
-		out.command = "countersign identity show " + shellword.Quote(u.Of)
+		out.command = showIdentity(u.Of)
 	} else if isID(u.Of) {
 		out.command += " --to " + shellword.Quote(u.Of)
 	}
@@ -174,6 +193,12 @@ func (r reader) describeCall(h *harm) wording {
 		why = "The caller's proxy cannot connect to the destination"
 		out.remedy = "check that the destination has not crashed, the address in the route of the caller's proxy " +
 			"(--outbound), and the network between them. The log of the caller's proxy has the error"
+		if h.detail != nil && r.sees(h.detail) {
+			report := h.detail.report()
+			if words, ok := reportedCauses[report.Cause]; ok {
+				why, out.remedy = "The caller's proxy "+fmt.Sprintf(words.problem, quote(report.Name)), words.remedy
+			}
+		}
 	default:
 		why = "The caller's proxy reports " + quote(h.reason)
 		out.remedy = "check that the caller's route (--outbound) leads to the destination's proxy, and that both " +
@@ -182,6 +207,17 @@ func (r reader) describeCall(h *harm) wording {
 
 	out.problem = what + " have failed " + r.history(h) + ". " + why
 	return out
+}
+
+func showIdentity(id string) string { return "countersign identity show " + shellword.Quote(id) }
+
+func (r reader) describeTokens(h *harm) wording {
+	return wording{
+		subject: place.KubeCluster(h.use.By),
+		problem: "all tokens of this cluster's pods have been rejected " + r.history(h) + ". The error is " + h.reason,
+		remedy:  "make the cluster's registration agree with the issuer, the keys and the audience of its pods' tokens",
+		command: "countersign kube list",
+	}
 }
 
 func (r reader) describeIdentity(h *harm) wording {
@@ -229,101 +265,18 @@ func (r reader) describeSecret(h *harm) wording {
 
 	notice := withoutSecret(failure, !r.limited || r.scopes.HasSecret(name))
 	out := wording{subject: notice.Subject, command: notice.Command}
-	out.problem = strings.Join(ids[:min(len(ids), maxIDs)], " or ") + " has been unable to read the secret " +
+	out.problem = strings.Join(h.ids(), " or ") + " has been unable to read the secret " +
 		quote(name) + " " + r.history(h) + ". The error is " + h.reason
 	out.cause = finding.OriginOf(failure.causeKey())
 	switch {
-	case h.change.kind == dropped:
-		out.remedy = "let the workload ask for a version that still exists"
 	case failure.missing && !secret.Reserved(name):
-		out.remedy = "put a new version of the secret"
-	case h.change.kind == noChange || failure.missing:
-		out.remedy = "fix the cause of the error"
-	default:
+		out.remedy = "put a new version of the secret, or correct the name or the version that the workload asks for"
+	case !r.state.DecideSecret(ids, name, secret.Read).Allowed:
 		out.remedy = "let a policy allow the workload's present SPIFFE ID to read the secret"
+	default:
+		out.remedy = "fix the cause of the error"
 	}
 	return out
-}
-
-// describeChange returns a sentence without its period, or nothing.
-func (r reader) describeChange(h *harm) string {
-	c := h.change
-	record, now := c.record, ""
-	if !r.seesRecord(c) {
-		record = "a record outside your scope"
-	} else if c.intention != nil {
-		now = ", and now " + describeIntention(c.intention)
-	}
-
-	when := ""
-	if !c.at.IsZero() {
-		when = " " + prose.Ago(c.at, r.now)
-	}
-
-	switch c.kind {
-	case edited:
-		return "Before that, " + record + " was edited" + when + now
-	case expired:
-		return "Before that, " + record + " expired" + when
-	case renamed:
-		if r.limited && !r.scopes.HasID(h.precedent.By) && !r.scopes.HasID(h.use.Of) && !r.scopes.HasSecret(h.use.Of) {
-			return "Before that, " + record + " was edited" + when
-		}
-		return "The workload had the SPIFFE ID " + h.precedent.By + " until " + record + " was edited" + when
-	case otherPort:
-		return "The calls that worked went to another port"
-	case unchanged:
-		return "Its identity came from " + record + ", which has not changed, so the selectors of the workload or " +
-			"its agent have"
-	case dropped:
-		return fmt.Sprintf("Before that, a new version pushed out the oldest, because a secret keeps only %d versions",
-			secret.MaxVersions)
-	case removed:
-		return "Before that, " + record + " probably expired, because it is gone and no member knows of a deletion"
-	case deleted:
-		return "Before that, " + record + " was deleted" + when
-	case denied:
-		if when != "" {
-			return "The deny is " + record + ", which was set" + when
-		}
-		return "The deny is " + record
-	case revoked:
-		return "A revocation is in effect"
-	case stopped:
-		return "No agent reports a running or crashed proxy of the destination, so it is probably stopped or " +
-			"scaled to zero"
-	}
-	return ""
-}
-
-func (r reader) seesRecord(c change) bool {
-	switch {
-	case !r.limited:
-		return true
-	case c.intention != nil:
-		return r.scopes.SeesRule(string(c.intention.From), string(c.intention.To))
-	case c.entry != nil:
-		return r.scopes.SeesEntry(c.entry.SPIFFEID, c.entry.Selectors)
-	case c.policy != "":
-		prefix, id := policyOf(c.policy)
-		return r.scopes.SeesPolicy(prefix, string(id))
-	}
-	return true // the reader's audit records have the same name
-}
-
-func describeIntention(r *identity.Intention) string {
-	if r.Shadow {
-		return "is only a trial (--shadow)"
-	}
-
-	text := fmt.Sprintf("covers calls from %s to %s", r.From, r.To)
-	if len(r.Ports) > 0 {
-		text += " on port " + strings.ReplaceAll(strings.Trim(fmt.Sprint(r.Ports), "[]"), " ", ", ")
-	}
-	if len(r.HTTP) > 0 {
-		text += " for certain HTTP requests"
-	}
-	return text
 }
 
 // causeKey links a finding of Failing to the notice of ExamineWorkloads about the same refusals. It is a hash, because

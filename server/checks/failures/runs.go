@@ -14,7 +14,7 @@ const (
 	failingTime = 2 * time.Minute
 	// maxTimes is how many failures of a run are kept. They are minSpacing apart, and so cover more than failingTime.
 	maxTimes = 16
-	// maxRunsOfSource is how much of a table one caller may take.
+	// maxRunsOfSource is how much of a table one source may take.
 	maxRunsOfSource = 128
 )
 
@@ -26,8 +26,9 @@ const (
 	causeHandshake   = "handshake"
 	causeOtherID     = "other id" // the destination is not the one that the caller's proxy expects
 	causeNoEntry     = "no entry"
-	causeRefused     = "refused" // any other refusal of an identity or a secret
-	causeMissing     = "missing" // a policy allows the secret, but it was not found
+	causeRefused     = "refused"  // any other refusal of an identity or a secret
+	causeMissing     = "missing"  // a policy allows the secret, but it was not found
+	causeReported    = "reported" // one of our programs reports the failure, and the use has its cause
 )
 
 // run is a run of failures of one use. All but its times describe the latest failure.
@@ -45,20 +46,31 @@ type run struct {
 	agent     string
 	selectors []identity.Selector
 
+	excusedAt time.Time // the latest failure to which a deny or a revocation applied
+
 	blocked bool // see refusal.blocked
 	waiting bool // the workload still waits for the secret, and so does not ask again
 }
 
 func (r *run) last() time.Time { return r.times[len(r.times)-1] }
 
+// source returns who could cause many runs: a caller, or the namespace or the agent of workloads without an identity.
+func (r *run) source() string {
+	if r.use.Kind == recentuse.Identity {
+		return workloadTopic(r.agent, r.selectors).source
+	}
+	return r.use.By
+}
+
 // merge adds the failures of o, which may be the older ones.
 func (r *run) merge(o *run) {
 	times := slices.Concat(r.times, o.times)
 	waiting := r.waiting || o.waiting
+	excusedAt := slices.MaxFunc([]time.Time{r.excusedAt, o.excusedAt}, time.Time.Compare)
 	if len(r.times) == 0 || !o.last().Before(r.last()) {
 		*r = *o
 	}
-	r.times, r.waiting = thin(times), waiting
+	r.times, r.waiting, r.excusedAt = thin(times), waiting, excusedAt
 }
 
 // thin keeps the first and the last time, and the latest of those between that are minSpacing apart.
@@ -103,32 +115,64 @@ func (r *run) failingSince(success, now time.Time) (time.Time, bool) {
 // runTable holds the runs of one kind of caller. The zero value is empty.
 type runTable struct {
 	runs     map[recentuse.Use]*run
-	bySource map[string]int
+	sourceOf map[recentuse.Use]string
+	bySource map[string][]recentuse.Use // the oldest first
+	dropped  time.Time                  // when a run last found no room, or lost it
 }
 
 // add continues a run, or begins one if there is room.
 func (t *runTable) add(failure *run) {
 	r := t.runs[failure.use]
 	if r == nil {
-		if len(t.runs) >= maxCallers || t.bySource[failure.use.By] >= maxRunsOfSource {
+		source := failure.source()
+		if !t.makeRoom(source, failure.last()) {
 			return
 		}
 		if t.runs == nil {
-			t.runs, t.bySource = map[recentuse.Use]*run{}, map[string]int{}
+			t.runs, t.bySource = map[recentuse.Use]*run{}, map[string][]recentuse.Use{}
+			t.sourceOf = map[recentuse.Use]string{}
 		}
 		r = &run{}
-		t.runs[failure.use] = r
-		t.bySource[failure.use.By]++
+		t.runs[failure.use], t.sourceOf[failure.use] = r, source
+		t.bySource[source] = append(t.bySource[source], failure.use)
 	} else if failure.times[0].Sub(r.last()) > maxPause && !r.waiting {
 		*r = run{}
 	}
 	r.merge(failure)
 }
 
+// makeRoom reports whether the source may begin a run. In a full table, that takes the place of the newest run of the
+// source that has most, so that one team's failures hide none of another's.
+func (t *runTable) makeRoom(source string, now time.Time) bool {
+	own := len(t.bySource[source])
+	if own < maxRunsOfSource && len(t.runs) < maxCallers {
+		return true
+	}
+
+	t.dropped = now
+	var most []recentuse.Use
+	for _, uses := range t.bySource {
+		if len(uses) > len(most) {
+			most = uses
+		}
+	}
+	if len(most) <= own+1 {
+		return false
+	}
+	t.remove(most[len(most)-1])
+	return true
+}
+
 func (t *runTable) remove(u recentuse.Use) {
+	source, ok := t.sourceOf[u]
+	if !ok {
+		return
+	}
+
 	delete(t.runs, u)
-	t.bySource[u.By]--
-	if t.bySource[u.By] == 0 {
-		delete(t.bySource, u.By)
+	delete(t.sourceOf, u)
+	t.bySource[source] = slices.DeleteFunc(t.bySource[source], func(o recentuse.Use) bool { return o == u })
+	if len(t.bySource[source]) == 0 {
+		delete(t.bySource, source)
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
+	"countersign.io/countersign/server/checks/recentuse"
 )
 
 const (
@@ -71,14 +72,7 @@ func (t *Tracker) lacksSecret(r refusal, now time.Duration) bool {
 // single workload cannot hide all others. The caller must have applied the admin's scopes.
 func list(ctx context.Context, x *checks.Report, all []refusal, limit int, one, many string,
 	describe func(refusal) finding.Finding) {
-	turn := map[topic]int{}
-	for i, r := range all {
-		if i > 0 && all[i-1].source == r.source {
-			turn[r.topic] = turn[all[i-1].topic] + 1
-		}
-	}
-	slices.SortStableFunc(all, func(a, b refusal) int { return turn[a.topic] - turn[b.topic] })
-
+	recentuse.TakeTurns(all, func(r refusal) string { return r.source })
 	for _, r := range all[:min(len(all), limit)] {
 		checks.ShowToScope(ctx, x, describe(r))
 	}

@@ -7,6 +7,7 @@ package recentuse
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -19,8 +20,8 @@ const (
 	Window = 24 * time.Hour
 	// kindBytes is the room of each kind of use, which is enough for about 50,000 of them.
 	kindBytes = 20 << 20
-	// sourceBytes is how much of that one proxy, agent or workload may take, so that it cannot push out the others.
-	sourceBytes = kindBytes / 8
+	// keptBytes is what a full table keeps. It drops many rows at once, because it has to sort all of them for that.
+	keptBytes = kindBytes - kindBytes/8
 	// sweepEvery is the least time between two searches for old successes.
 	sweepEvery = time.Minute
 )
@@ -38,7 +39,7 @@ type Success struct {
 	// Answered is when the destination's program is last known to have taken a call. It is zero if that is not known.
 	Answered time.Time
 	ID       string // the SPIFFE ID that was issued
-	// Grant is the ID of the intention or entry, or the key of the secret policy, that allowed the use.
+	// Grant is the ID of the intention or entry that allowed the use.
 	Grant         string
 	GrantRevision uint64 // of an entry
 }
@@ -67,16 +68,22 @@ type Memory struct {
 }
 
 type table struct {
-	rows     map[Use]row
-	bytes    int
-	bySource map[string]int // bytes
-	swept    time.Time
-	dropped  time.Time // when a success last found no room
+	rows    map[Use]row
+	bytes   int
+	swept   time.Time
+	crowded string    // the identity that has last lost successes for lack of room
+	dropped time.Time // when it did
 }
 
 type row struct {
 	Success
-	source string // who has caused the row
+	owner
+}
+
+// owner says whose room a row takes.
+type owner struct {
+	source string // the proxy, agent, namespace or workload that has caused the row
+	id     string // the identity that has had the success
 }
 
 // New starts nothing.
@@ -129,17 +136,17 @@ func (m *Memory) LogGaps() []string {
 	return m.gaps
 }
 
-// Overflowed reports whether a success within the Window has found no room.
-func (m *Memory) Overflowed() bool {
+// Crowded returns the identities that have lost most successes within the Window, because there was no room for them.
+func (m *Memory) Crowded() (ids []string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
 	for _, t := range m.tables {
 		if m.cfg.Now().Sub(t.dropped) <= Window {
-			return true
+			ids = append(ids, t.crowded)
 		}
 	}
-	return false
+	return ids
 }
 
 // Last returns the latest success of a use. It may be older than the Window.
@@ -171,54 +178,83 @@ func (m *Memory) Successes(kind Kind) map[Use]Success {
 	return all
 }
 
-func (m *Memory) add(u Use, s Success, source string) {
+// add returns the use's previous success.
+func (m *Memory) add(u Use, s Success, by owner) Success {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
 	t := m.tables[u.Kind]
 	if t == nil {
-		t = &table{rows: map[Use]row{}, bySource: map[string]int{}}
+		t = &table{rows: map[Use]row{}}
 		m.tables[u.Kind] = t
 	}
 	if earlier, ok := t.rows[u]; ok {
-		t.rows[u] = row{earlier.Merge(s), earlier.source}
-		return
+		t.rows[u] = row{earlier.Merge(s), earlier.owner}
+		return earlier.Success
 	}
 
 	// A program reads a secret once and may then hold it for months, so those rows stay until their room is needed.
 	now := m.cfg.Now()
-	if u.Kind != Secret || !t.hasRoom(source) {
+	isFull := t.bytes >= kindBytes
+	if isFull || (u.Kind != Secret && now.Sub(t.swept).Abs() >= sweepEvery) {
 		t.sweep(now)
 	}
-	if !t.hasRoom(source) {
-		t.dropped = now
-		return
+	if isFull && t.bytes > keptBytes {
+		t.shrink(now)
 	}
 
-	t.rows[u] = row{s, source}
+	t.rows[u] = row{s, by}
 	t.bytes += u.size()
-	t.bySource[source] += u.size()
+	return Success{}
 }
 
-func (t *table) hasRoom(source string) bool {
-	return t.bytes < kindBytes && t.bySource[source] < sourceBytes
+func (t *table) remove(u Use) {
+	delete(t.rows, u)
+	t.bytes -= u.size()
 }
 
 func (t *table) sweep(now time.Time) {
-	if now.Sub(t.swept).Abs() < sweepEvery {
-		return
-	}
-
 	t.swept = now
 	for u, r := range t.rows {
-		if now.Sub(r.Allowed) <= Window {
-			continue
-		}
-		delete(t.rows, u)
-		t.bytes -= u.size()
-		t.bySource[r.source] -= u.size()
-		if t.bySource[r.source] == 0 {
-			delete(t.bySource, r.source)
+		if now.Sub(r.Allowed) > Window {
+			t.remove(u)
 		}
 	}
+}
+
+// shrink takes room from the sources that have most. Within a source, it drops the oldest successes of the identity
+// that has most. A source or an identity with less than its share thus loses nothing to the noise of another.
+func (t *table) shrink(now time.Time) {
+	type usedRow struct {
+		use Use
+		row
+	}
+	all := make([]*usedRow, 0, len(t.rows))
+	for u, r := range t.rows {
+		all = append(all, &usedRow{u, r})
+	}
+	slices.SortFunc(all, func(a, b *usedRow) int { return b.Allowed.Compare(a.Allowed) })
+	TakeTurns(all, func(r *usedRow) owner { return r.owner })
+	TakeTurns(all, func(r *usedRow) string { return r.source })
+
+	t.crowded, t.dropped = all[len(all)-1].id, now
+	for i := len(all) - 1; t.bytes > keptBytes; i-- {
+		t.remove(all[i].use)
+	}
+}
+
+// TakeTurns reorders items round-robin: the first one of each group, then the second one of each, and so on.
+func TakeTurns[T any, K comparable](items []T, groupOf func(T) K) {
+	var rounds [][]T
+	taken := map[K]int{}
+	for _, item := range items {
+		group := groupOf(item)
+		round := taken[group]
+		taken[group]++
+		if round == len(rounds) {
+			rounds = append(rounds, nil)
+		}
+		rounds[round] = append(rounds[round], item)
+	}
+	copy(items, slices.Concat(rounds...))
 }

@@ -3,6 +3,8 @@ package recentuse
 import (
 	"context"
 	"fmt"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -49,37 +51,68 @@ func TestWhichEventsAreSuccesses(t *testing.T) {
 	}
 }
 
-func TestWorkloadStaysTheSameAfterAnUpgrade(t *testing.T) {
-	useOf := func(agent string, selectors ...string) Use {
-		u, _ := IdentityOf(&audit.Event{Who: audit.Who{Kind: "agent", ID: agent}, Workload: selectors})
-		return u
-	}
-
-	first := useOf("a", "systemd:unit:session-1.scope", "unix:sha256:1", "unix:uid:1")
-	if got := useOf("a", "systemd:unit:session-2.scope", "unix:sha256:2", "unix:uid:1"); got != first {
-		t.Errorf("after an upgrade and a new login, the use is %v, want %v", got, first)
-	}
-	if useOf("b", "unix:uid:1") == first || useOf("a", "unix:uid:2") == first {
-		t.Errorf("another machine or user has the use %v too, want another one", first)
+func TestWhichWorkloadsShareASuccess(t *testing.T) {
+	const pod = "k8s:cluster:c k8s:ns:shop "
+	for _, c := range []struct {
+		first, second string // the agent, and then the selectors
+		want          bool
+	}{
+		{"a systemd:unit:s-1.scope unix:sha256:1 unix:uid:1", "a systemd:unit:s-2.scope unix:sha256:2 unix:uid:1", true},
+		{"a systemd:unit:w.service unix:path:/1 unix:uid:1", "a systemd:unit:w.service unix:path:/2 unix:uid:1", true},
+		{"a systemd:unit:w.service unix:path:/1 unix:uid:1", "a systemd:unit:x.service unix:path:/1 unix:uid:1", true},
+		{"a " + pod + "k8s:pod-name:1 k8s:sa:web", "b " + pod + "k8s:pod-name:2 k8s:sa:web", true},
+		{"a " + pod + "k8s:pod-name:1 k8s:sa:web", "a " + pod + "k8s:pod-name:1 k8s:sa:api", false},
+		{"a unix:path:/1 unix:uid:1", "a unix:path:/2 unix:uid:1", false},
+		{"a unix:path:/1 unix:uid:1", "a unix:path:/1 unix:uid:2", false},
+		{"a unix:uid:1", "b unix:uid:1", false},
+	} {
+		usesOf := func(text string) []Use {
+			var words []identity.Selector
+			for word := range strings.FieldsSeq(text) {
+				words = append(words, identity.Selector(word))
+			}
+			return IdentitiesOf(words[1:], string(words[0]), "")
+		}
+		first := usesOf(c.first)
+		got := slices.ContainsFunc(usesOf(c.second), func(u Use) bool { return slices.Contains(first, u) })
+		if got != c.want {
+			t.Errorf("%q and %q share a success: %t, want %t", c.first, c.second, got, c.want)
+		}
 	}
 }
 
-func TestOneDestinationCannotPushOutAnother(t *testing.T) {
+func TestFullMemoryDropsSuccessesOfTheIdentityThatHasMost(t *testing.T) {
+	const job = "spiffe://example.org/job"
 	now := time.Now()
 	m := New(Config{Now: func() time.Time { return now }})
-	for i := 0; !m.Overflowed(); i++ {
-		m.Note(call(fmt.Sprint(web, i), api, now))
+	issue := func(agent, id string, uid int) Use {
+		now = now.Add(time.Millisecond)
+		user := fmt.Sprint("unix:uid:", uid)
+		m.Note(&audit.Event{
+			Action: audit.IssueX509, Outcome: audit.OK, Who: audit.Who{Kind: "agent", ID: agent},
+			Subjects: []string{id}, Workload: []string{user},
+		})
+		return Use{Kind: Identity, By: user, Of: agent, Detail: string(audit.IssueX509)}
 	}
 
-	m.Note(call(api, web, now))
-	if _, ok := m.Last(Use{Kind: Pair, By: api, Of: web}); !ok {
-		t.Error("the call to another destination is not remembered, want it to be")
+	kept := []Use{issue("busy", web, 1), issue("quiet", job, 1)}
+	oldestJob := issue("busy", job, 2)
+	for uid := 10; len(m.Crowded()) == 0; uid++ {
+		issue("busy", job, uid)
+	}
+	for _, u := range append(kept, issue("busy", api, 3)) {
+		if _, ok := m.Last(u); !ok {
+			t.Errorf("%v is not remembered, want it to be", u)
+		}
+	}
+	if _, ok := m.Last(oldestJob); ok || !slices.Equal(m.Crowded(), []string{job}) {
+		t.Errorf("the oldest job is remembered: %t, and %q have lost successes; want false and the job", ok, m.Crowded())
 	}
 
 	now = now.Add(Window + time.Minute)
-	m.Note(call(web, api, now))
-	if got := m.Successes(Pair); len(got) != 1 || m.Overflowed() {
-		t.Errorf("a day later, there are %d successes and overflowed is %t, want 1 and false", len(got), m.Overflowed())
+	issue("busy", web, 4)
+	if got := m.Successes(Identity); len(got) != 1 || len(m.Crowded()) > 0 {
+		t.Errorf("a day later, there are %d successes and %q are crowded, want 1 and none", len(got), m.Crowded())
 	}
 }
 

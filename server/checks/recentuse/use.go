@@ -2,11 +2,13 @@ package recentuse
 
 import (
 	"cmp"
+	"slices"
 	"strings"
 	"time"
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/origin"
 )
 
 // Kind says what a Use is. The values travel between members, so they must not change.
@@ -20,8 +22,11 @@ const (
 	Pair       Kind = "pair"       // any call of By to Of
 	Identity   Kind = "identity"   // the workload By gets an SVID by the audit action in Detail; Of is its agent
 	Secret     Kind = "secret"     // the SPIFFE ID By reads the secret Of
-	// Deletion is no use, but explains the end of one: an admin has deleted the entry or intention with the ID Of.
-	Deletion Kind = "deletion"
+	Tokens     Kind = "tokens"     // a token of any pod of the Kubernetes cluster By is accepted
+	// FormerID is no use. Its Success has the SPIFFE ID that a workload was given before it got the ID By.
+	FormerID Kind = "former id"
+	// Report has only failures: a program with the SPIFFE ID By, on the agent Of, reports what Detail says.
+	Report Kind = "report"
 )
 
 // Use is something that a workload does again and again. It is comparable.
@@ -58,49 +63,57 @@ func CallOf(f *identity.Flow) (Use, bool) {
 	return u, !unknown && !f.PeerIsAddress()
 }
 
-// IdentityOf returns the use that an event of issuance is about. It leaves out what an upgrade or a restart of the
-// workload changes. It returns false if the event names no workload.
-func IdentityOf(e *audit.Event) (Use, bool) {
-	var lasting []string
-	isPod := false
-	for _, text := range e.Workload {
-		switch s := identity.Selector(text); s.Name() {
-		case "k8s:pod-uid", "unix:sha256":
-		case "systemd:unit":
-			if strings.HasSuffix(text, ".service") { // each login has a new scope
-				lasting = append(lasting, text)
+// FormerIDOf returns the use whose success has the SPIFFE ID that a workload had before this one.
+func FormerIDOf(id string) Use { return Use{Kind: FormerID, By: id} }
+
+// IdentitiesOf returns the uses that a workload's request for an SVID counts as, the most specific one first. They
+// leave out what a rollout, an upgrade or a restart changes, so none names a pod or a process. agent may be empty.
+func IdentitiesOf(workload []identity.Selector, agent, action string) (all []Use) {
+	add := func(of string, prefixes ...string) {
+		var lasting []string
+		for _, s := range workload {
+			isLogin := s.Name() == "systemd:unit" && !strings.HasSuffix(string(s), ".service") // each has a new scope
+			if !isLogin && slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(string(s), p) }) {
+				lasting = append(lasting, string(s))
 			}
-		case identity.SelectorClaim:
-			if strings.HasPrefix(text, identity.SelectorClaim+":sub:") { // other claims differ between runs
-				lasting = append(lasting, text)
-			}
-		default:
-			isPod = isPod || s.Name() == "k8s:cluster"
-			lasting = append(lasting, text)
+		}
+
+		// A user alone is too little to stand in for a workload of which more is known.
+		u := Use{Kind: Identity, By: strings.Join(lasting, ", "), Of: of, Detail: action}
+		isEnough := len(lasting) > 1 || (len(lasting) == 1 && len(all) == 0)
+		if isEnough && !slices.Contains(all, u) {
+			all = append(all, u)
 		}
 	}
 
-	u := Use{Kind: Identity, By: strings.Join(lasting, ", "), Detail: string(e.Action)}
-	if e.Who.Kind == "agent" && !isPod {
-		u.Of = e.Who.ID
+	const user, unit = "unix:uid:", "systemd:unit:"
+	program := "unix:path:"
+	if origin.Value(workload, identity.SelectorDockerImage) != "" { // many images have a program at the same path
+		program = identity.SelectorDockerImage + ":"
 	}
-	return u, u.By != ""
-}
 
-const deleteEntry, deleteIntention audit.Action = "admin.delete_entry", "admin.delete_intention"
+	switch provider, _ := identity.ProviderOf(workload); {
+	case origin.Value(workload, "k8s:cluster") != "":
+		add("", "k8s:cluster:", "k8s:ns:", "k8s:sa:")
+	case provider != "":
+		add(agent, identity.SelectorProvider+":", identity.SelectorClaim+":sub:") // other claims differ between runs
+	default:
+		add(agent, user, unit, program)
+		add(agent, user, unit)
+		add(agent, user, program)
+	}
+	return all
+}
 
 func actions() []audit.Action {
 	return []audit.Action{
 		audit.Connect, audit.IssueX509, audit.IssueJWT, audit.IssueWIT, audit.ReadSecret, audit.RereadSecret,
-		deleteEntry, deleteIntention,
 	}
 }
 
 // Note takes an event that has been recorded.
 func (m *Memory) Note(e *audit.Event) {
-	isDeletion := e.Action == deleteEntry || e.Action == deleteIntention
-	isAdminsUse := e.Who.Kind == "admin" && !isDeletion // "secret get" has the same action as a workload's read
-	if e.Outcome != audit.OK || isAdminsUse {
+	if e.Outcome != audit.OK || e.Who.Kind == "admin" { // "secret get" has the same action as a workload's read
 		return
 	}
 
@@ -114,15 +127,43 @@ func (m *Memory) Note(e *audit.Event) {
 			m.noteCall(&t)
 		}
 	case audit.IssueX509, audit.IssueJWT, audit.IssueWIT:
-		if u, ok := IdentityOf(e); ok && len(e.Subjects) > 0 {
-			s := Success{Allowed: at, ID: e.Subjects[0], Grant: e.Entry, GrantRevision: e.EntryRevision}
-			m.add(u, s, cmp.Or(e.Who.ID, s.ID))
-		}
+		m.noteIdentity(e, at)
+		m.noteToken(e, at)
 	case audit.ReadSecret, audit.RereadSecret:
 		m.noteSecret(e, at)
-	case deleteEntry, deleteIntention:
-		if len(e.Subjects) > 0 {
-			m.add(Use{Kind: Deletion, Of: e.Subjects[0]}, Success{Allowed: at}, e.Subjects[0])
+		m.noteToken(e, at)
+	}
+}
+
+func (m *Memory) noteIdentity(e *audit.Event, at time.Time) {
+	if len(e.Subjects) == 0 {
+		return
+	}
+
+	workload := make([]identity.Selector, len(e.Workload))
+	for i, text := range e.Workload {
+		workload[i] = identity.Selector(text)
+	}
+	agent := ""
+	if e.Who.Kind == "agent" {
+		agent = e.Who.ID
+	}
+
+	s := Success{Allowed: at, ID: e.Subjects[0], Grant: e.Entry, GrantRevision: e.EntryRevision}
+	by := owner{source: cmp.Or(origin.Value(workload, "k8s:ns"), agent, s.ID), id: s.ID}
+	for i, u := range IdentitiesOf(workload, agent, string(e.Action)) {
+		// The IDs of a workload that has several are issued together, and none of them replaces another.
+		earlier := m.add(u, s, by)
+		if i == 0 && earlier.ID != "" && earlier.ID != s.ID && at.Sub(earlier.Allowed) > time.Second {
+			m.add(FormerIDOf(s.ID), Success{Allowed: at, ID: earlier.ID}, by)
+		}
+	}
+}
+
+func (m *Memory) noteToken(e *audit.Event, at time.Time) {
+	for _, text := range e.Workload {
+		if cluster, ok := strings.CutPrefix(text, "k8s:cluster:"); ok {
+			m.add(Use{Kind: Tokens, By: cluster}, Success{Allowed: at}, owner{cluster, cluster})
 		}
 	}
 }
@@ -147,9 +188,10 @@ func (m *Memory) noteCall(t *identity.Traffic) {
 		s.Answered = t.Last
 	}
 
-	m.add(u, s, t.To)
-	m.add(Use{Kind: Port, By: u.By, Of: u.Of, Port: u.Port}, s, t.To)
-	m.add(u.Pair(), s, t.To)
+	by := owner{source: t.To, id: u.By}
+	m.add(u, s, by)
+	m.add(Use{Kind: Port, By: u.By, Of: u.Of, Port: u.Port}, s, by)
+	m.add(u.Pair(), s, by)
 }
 
 func (m *Memory) noteSecret(e *audit.Event, at time.Time) {
@@ -158,13 +200,11 @@ func (m *Memory) noteSecret(e *audit.Event, at time.Time) {
 	}
 
 	u := Use{Kind: Secret, By: e.Subjects[1], Of: e.Subjects[0]}
-	s := Success{Allowed: at, Grant: e.Details.Get("policy")}
-	if e.Action == audit.RereadSecret { // it is reported later, and names no policy
-		earlier, _ := m.Last(u)
-		s.Grant = earlier.Grant
+	s := Success{Allowed: at}
+	if e.Action == audit.RereadSecret { // it is reported later
 		if last, err := time.Parse(time.RFC3339, e.Details.Get("last")); err == nil {
 			s.Allowed = last
 		}
 	}
-	m.add(u, s, u.By)
+	m.add(u, s, owner{u.By, u.By})
 }

@@ -41,6 +41,8 @@ type Config struct {
 	X509TTL, JWTTTL time.Duration // the CA's default lifetimes
 	// RecordHeld is that of livesvids.Ledger.
 	RecordHeld func(livesvids.Holding) error
+	// TokenRejected is told of each error for which kube.RejectedOf names a cluster. It must not block.
+	TokenRejected func(cluster string, err error)
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.

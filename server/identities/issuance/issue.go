@@ -367,7 +367,7 @@ func WorkloadOf(sel []identity.Selector) []string {
 	var out []string
 	for _, x := range sel {
 		switch x.Name() {
-		case "k8s:cluster", "k8s:ns", "k8s:pod-name", "k8s:pod-uid", "unix:uid", "unix:path",
+		case "k8s:cluster", "k8s:ns", "k8s:sa", "k8s:pod-name", "k8s:pod-uid", "unix:uid", "unix:path",
 			"unix:sha256", "systemd:unit", identity.SelectorDockerImage, identity.SelectorContainerName:
 			if out == nil {
 				out = make([]string, 0, 8)

@@ -176,6 +176,9 @@ func (s *Service) verifyToken(ctx context.Context, who rpc.Kind, token []byte, s
 	if err != nil && !s.VerifierCurrent() {
 		return nil, errVerifierBehind
 	}
+	if cluster := kube.RejectedOf(err); cluster != "" {
+		s.cfg.TokenRejected(cluster, err)
+	}
 	if err != nil && who != rpc.Agent {
 		err = rpc.Withhold(err, "verifying the service account token: "+kube.Reason(err))
 	}

@@ -42,8 +42,9 @@ type Config struct {
 	Steady func() time.Time
 	// AgentChanged is called when an agent comes, goes or acknowledges a new bundle. It must not block.
 	AgentChanged func()
-	// CallFailed is told the normalized traffic of the kind identity.TrafficFailed. It must not block.
-	CallFailed func(*identity.Traffic)
+	// CallFailed is told the normalized traffic of the kind identity.TrafficFailed, and the agent that has sent
+	// it, which is empty for a sidecar. It must not block.
+	CallFailed func(agent string, t *identity.Traffic)
 	// AgentHello is told an agent's Hello before the first push. It must not block.
 	AgentHello func(agent string, hello *nodev1.Hello)
 	// CheckProvided must refuse the selectors of an identity provider's workload that is no longer served, with

@@ -87,8 +87,12 @@ func (s *Service) recordReport(ctx context.Context, sess *Session, h *holder, m 
 		return err
 	}
 	if traffic[0].Kind == identity.TrafficFailed {
+		agent := ""
+		if sess.proven == nil {
+			agent = sess.agentID
+		}
 		for i := range traffic {
-			s.cfg.CallFailed(&traffic[i])
+			s.cfg.CallFailed(agent, &traffic[i])
 		}
 		return nil
 	}

@@ -89,7 +89,7 @@ func TestReportsBeyondTheBudgetWait(t *testing.T) {
 func TestFailedCallsAreProvenAndNotRecorded(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
 		var told []identity.Traffic
-		r.cfg.CallFailed = func(t *identity.Traffic) { told = append(told, *t) }
+		r.cfg.CallFailed = func(_ string, t *identity.Traffic) { told = append(told, *t) }
 		p := r.connect("a")
 		failures := func(n int, prover string) *nodev1.Report {
 			m := reportOf(n, p.proofs(prover))
@@ -114,9 +114,10 @@ func TestProxyRunsOnlyWhileItsAgentSaysSo(t *testing.T) {
 			ack := &nodev1.RulesAck{SpiffeId: db, ProxyRunning: running}
 			p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_RulesAck{RulesAck: ack}}
 			synctest.Wait()
-			if r.HasProxy(db) != running || r.HasProxy(web) {
-				t.Errorf("HasProxy is %t for db and %t for web, want %t and false",
-					r.HasProxy(db), r.HasProxy(web), running)
+			ofDB, ofWeb := r.ProxySince(db), r.ProxySince(web)
+			if ofDB.IsZero() == running || !ofWeb.IsZero() {
+				t.Errorf("ProxySince is %v for db and %v for web, want a time only for db and only if %t",
+					ofDB, ofWeb, running)
 			}
 		}
 	})

@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/rpc"
@@ -238,19 +239,19 @@ func (s *Service) RuleDelivery(to identity.Pattern, revision uint64) []livesvids
 	})
 }
 
-// HasProxy reports whether an agent or a sidecar of this member says that a proxy with the SPIFFE ID is running, or
-// has crashed.
-func (s *Service) HasProxy(id string) bool {
+// ProxySince returns since when an agent or a sidecar of this member has said that a proxy with the SPIFFE ID is
+// running, or has crashed. It returns the zero time if none says so.
+func (s *Service) ProxySince(id string) (since time.Time) {
 	x := &s.rules
 	x.mu.Lock()
 	defer x.mu.Unlock()
 
 	if d := x.byID[id]; d != nil {
 		for in := range d.interests {
-			if slices.ContainsFunc(in.subs, func(sub *subscription) bool { return sub.proxyRunning }) {
-				return true
+			for _, sub := range in.subs {
+				since = times.EarlierNonZero(since, sub.proxySince)
 			}
 		}
 	}
-	return false
+	return since
 }

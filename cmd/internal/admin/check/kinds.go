@@ -86,8 +86,8 @@ var Kinds = []Kind{
 		"workloads and Vault clients that keep asking, and get no identity or no secret; callers that a proxy " +
 			"keeps rejecting before they have proven a SPIFFE ID"},
 	{"failing-workloads", "countersign audit query --outcome refused --since 15m",
-		"calls, identities and secrets that worked in the last day and have only failed for two minutes (a notice " +
-			"if access was taken away on purpose, or if a call never worked)"},
+		"calls, identities, secrets, and the commands proxy, files and exec, if they have only failed for two " +
+			"minutes (a notice after a deny or a revocation, or if a call never worked)"},
 	{"nodes", "", "agents that lack something on their node, such as the container engine or a privilege"},
 	{"sds", "", "agents that rejected a call from Envoy or Istio in the last ten minutes, because it lacked the " +
 		"SPIFFE header"},
