@@ -31,15 +31,16 @@ func (f *failures) add(t identity.Traffic) {
 	}
 }
 
-// cut returns the report that is due, or else how long there will be none unless something happens.
-func (f *failures) cut(k *Link) (_ *report, wait time.Duration) {
+// cut returns the report that is due, or else how long there will be none unless something happens. An agent that
+// is stopping does not pause, because that of "exec --direct" stops right after the report of a failed start.
+func (f *failures) cut(k *Link, stopping bool) (_ *report, wait time.Duration) {
 	if k == f.tooOld {
 		f.waiting = tally{}
 	}
 	if len(f.waiting.counts) == 0 {
 		return nil, math.MaxInt64
 	}
-	if wait := time.Until(f.next); wait > 0 {
+	if wait := time.Until(f.next); wait > 0 && !stopping {
 		return nil, wait
 	}
 
@@ -53,12 +54,12 @@ func (f *failures) cut(k *Link) (_ *report, wait time.Duration) {
 
 // sendFailures sends the failures that are due, and returns when more may be.
 func (l *ledger) sendFailures(ctx context.Context, k *Link, stopping bool) (wait time.Duration) {
-	if k == nil || stopping {
+	if k == nil {
 		return math.MaxInt64
 	}
 
 	l.mu.Lock()
-	r, wait := l.failures.cut(k)
+	r, wait := l.failures.cut(k, stopping)
 	if r == nil {
 		l.mu.Unlock()
 		return wait

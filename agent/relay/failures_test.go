@@ -30,6 +30,17 @@ func TestFailuresGoSoonAndAlone(t *testing.T) {
 	})
 }
 
+func TestStoppingAgentSendsItsFailuresAtOnce(t *testing.T) {
+	f, link := failures{next: time.Now().Add(time.Hour)}, &Link{}
+	f.add(failure())
+	if r, _ := f.cut(link, false); r != nil {
+		t.Errorf("during the pause, the report is %v, want none", r)
+	}
+	if r, _ := f.cut(link, true); r == nil {
+		t.Error("a stopping agent has no report, want the failure")
+	}
+}
+
 func TestOlderMemberIsToldOfFailuresOnlyOnce(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
 		r.report(false, failure())

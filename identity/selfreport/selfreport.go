@@ -29,7 +29,7 @@ const (
 // The causes of files. The name is a directory.
 const (
 	Reload     Cause = "reload"
-	Owner      Cause = "owner"      // the files' owner or group does not exist
+	Owner      Cause = "owner"      // the files' owner or group was not found
 	Federation Cause = "federation" // a file wants the bundle of a trust domain that the entry does not federate with
 	Token      Cause = "token"      // a JWT-SVID cannot be fetched
 	Format     Cause = "format"     // the SVID does not fit a file's key_form, or its password_file is unusable
@@ -59,6 +59,7 @@ const (
 	RouteUnresolved  Cause = "route-unresolved"
 	RouteRefused     Cause = "route-refused"
 	RouteUnreachable Cause = "route-unreachable"
+	RouteReset       Cause = "route-reset" // an inbound proxy does that while its program is down
 	RouteHandshake   Cause = "route-handshake"
 	RouteOtherID     Cause = "route-other-id"
 )

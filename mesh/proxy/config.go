@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/identity/selfreport"
 )
 
 // Config describes a proxy. Run closes the listeners. They must be TCP or Unix stream listeners of package net.
@@ -23,6 +25,10 @@ type Config struct {
 	Limits   Limits
 	Log      *slog.Logger     // nil: no log
 	Now      func() time.Time // nil: time.Now; for certificates, rules and records
+
+	// RouteTried, if it is set, is told how each connection of an Outbound has fared. route is TARGET,ID, and the cause
+	// is empty if the destination has proven its name. It must not block.
+	RouteTried func(route string, cause selfreport.Cause)
 
 	// Tests replace DNS for the targets of Outbound.
 	lookup func(ctx context.Context, network, host string) ([]netip.Addr, error)

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/selfreport"
 	"countersign.io/countersign/internal/network/sockopt"
 	"countersign.io/countersign/mesh/intention"
 )
@@ -32,6 +33,8 @@ type conn struct {
 
 	peer   atomic.Pointer[peer] // nil until the handshake of an outbound connection is done
 	memory int64                // guarded by p.memory
+
+	routeFailure selfreport.Cause // of the last dial or handshake; only their goroutine uses it
 
 	mu        sync.Mutex
 	closed    bool

@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"syscall"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/selfreport"
 )
 
 // A call can fail although no intention denies it. Only a proxy sees that, so it tells the members, whose check then
@@ -40,6 +42,42 @@ func (c *conn) countCallFailure(to destination, reason string, err error) {
 	endedHere := errors.Is(err, net.ErrClosed) || errors.Is(err, context.Canceled)
 	if len(to.ids) == 1 && !endedHere && !to.hasNext {
 		c.countFailure(to.ids[0], portOf(to.target), reason)
+	}
+}
+
+// causeOf returns the cause to report for the error of a dial or a handshake, or else the general one. It returns
+// nothing for a revocation, and if this proxy has ended the attempt.
+func causeOf(err error, general selfreport.Cause) selfreport.Cause {
+	_, isUnresolved := errors.AsType[*net.DNSError](err)
+	_, isOtherID := errors.AsType[otherIDError](err)
+	switch {
+	case errors.Is(err, errRevoked), errors.Is(err, errRevokedSVID), errors.Is(err, net.ErrClosed),
+		errors.Is(err, context.Canceled):
+		return ""
+	case isUnresolved:
+		return selfreport.RouteUnresolved
+	case isOtherID:
+		return selfreport.RouteOtherID
+	case errors.Is(err, syscall.ECONNREFUSED):
+		return selfreport.RouteRefused
+	case errors.Is(err, syscall.ECONNRESET):
+		return selfreport.RouteReset
+	}
+	return general
+}
+
+// routeTried calls Config.RouteTried.
+func (p *Proxy) routeTried(to destination, cause selfreport.Cause) {
+	if p.cfg.RouteTried != nil {
+		p.cfg.RouteTried(to.target+","+to.ids[0], cause)
+	}
+}
+
+// countAcceptFailure uses the proxy's own traffic reports, because it may be unable to open another connection.
+func (p *Proxy) countAcceptFailure(l net.Listener) {
+	if own := p.state.Load().name; own != "" {
+		t := selfreport.Report{Cause: selfreport.Accept, Name: l.Addr().String()}.Traffic(own, p.cfg.Now())
+		p.traffic.addFailure(t.Flow, t.Last)
 	}
 }
 

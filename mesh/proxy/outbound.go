@@ -13,6 +13,7 @@ import (
 	"syscall"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/selfreport"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/mesh/intention"
@@ -58,9 +59,15 @@ func (p *Proxy) serveOutbound(to destination, s *socket) {
 		c.logDenial("refused a connection", d)
 		return
 	}
-	if !c.reachRoute(to) {
-		c.finish(false)
+
+	if c.reachRoute(to) {
+		p.routeTried(to, "")
+		return
 	}
+	if c.routeFailure != "" {
+		p.routeTried(to, c.routeFailure)
+	}
+	c.finish(false)
 }
 
 // reachRoute tries the addresses of a route until one proves the destination's name, and reports whether a tunnel has
@@ -164,6 +171,7 @@ func (c *conn) connect(to destination, dials chan struct{}) (_ *secure, reached 
 	}
 	if err != nil {
 		to.call.handshakeFailed(err)
+		c.routeFailure = causeOf(err, selfreport.RouteHandshake)
 		c.countCallFailure(to, to.handshakeFailure(err), err)
 		c.row.add(func(s *ServiceStats) { s.HandshakeFailures++ })
 		c.logOutbound("could not verify the destination's identity", to, err,
@@ -234,6 +242,7 @@ func (p *Proxy) largeHelloHint(err error) string {
 func (c *conn) destinationFailed(to destination, err error) {
 	c.row.add(func(s *ServiceStats) { s.TargetFailures++ })
 	c.countCallFailure(to, identity.FailedUnreachable, err)
+	c.routeFailure = causeOf(err, selfreport.RouteUnreachable)
 	hint := "check the address, and that the destination's proxy is running"
 	if to.serverName == mesh.ServerName && !to.fixed {
 		hint = "check that the destination's proxy is running, and that its program listens on the pod's address, " +

@@ -207,6 +207,7 @@ func (p *Proxy) accept(l net.Listener, start func(*socket)) error {
 		case errors.Is(err, net.ErrClosed):
 			return fmt.Errorf("accepting on %s: %w", l.Addr(), err)
 		}
+		p.countAcceptFailure(l)
 		logged.warn(p.cfg.Log, "cannot accept a connection", "listener", l.Addr().String(), "error", err,
 			"hint", "each connection takes two file descriptors. Check ulimit -n")
 		if outOfFiles(err) && p.pending.evict() {

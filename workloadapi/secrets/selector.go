@@ -62,5 +62,13 @@ func (s Selector) Pick(value []byte) ([]byte, error) {
 }
 
 func (s Selector) notSelected(why error) error {
-	return fmt.Errorf("%w: cannot select %s, because %v", identity.ErrNotFound, s, why)
+	return FieldError{fmt.Errorf("%w: cannot select %s, because %v", identity.ErrNotFound, s, why), s}
 }
+
+// FieldError says that a secret's value lacks the selected field. It wraps identity.ErrNotFound.
+type FieldError struct {
+	error
+	Selector Selector
+}
+
+func (e FieldError) Unwrap() error { return e.error }

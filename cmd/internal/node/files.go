@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/localsocket"
 	runfiles "countersign.io/countersign/cmd/internal/run/files"
+	"countersign.io/countersign/cmd/internal/run/reporter"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/workloadapi/files"
@@ -34,8 +35,10 @@ is YAML, as in docs/consumers/files.md, or spiffe-helper's configuration file.`,
 				return fmt.Errorf("%w: --config is required. Give the configuration file that lists the files to write",
 					identity.ErrInvalid)
 			}
+			reports := reporter.New(func() (string, error) { return endpoint(w.endpoint) })
 			c, err := runfiles.Load(path)
 			if err != nil {
+				reportSettings(reports, path)
 				return err
 			}
 			if w.endpoint == "" && c.Endpoint != "" {
@@ -44,6 +47,7 @@ is YAML, as in docs/consumers/files.md, or spiffe-helper's configuration file.`,
 				}
 				w.endpoint = c.Endpoint
 			}
+			defer reports.Start()()
 			ctx, cancel := context.WithCancel(cmd.Context())
 			defer cancel()
 			if c.Once = c.Once || once; c.Once {
@@ -51,7 +55,7 @@ is YAML, as in docs/consumers/files.md, or spiffe-helper's configuration file.`,
 			}
 			log := cli.Logger(cmd.ErrOrStderr(), config.Log{Level: c.LogLevel})
 			return w.connect(ctx, func(client *workloadapi.Client) error {
-				return runfiles.Run(ctx, c, client, ownNotifier(log), log)
+				return runfiles.Run(ctx, c, client, ownNotifier(log), reports, log)
 			})
 		},
 	}

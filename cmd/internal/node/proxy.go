@@ -18,9 +18,11 @@ import (
 
 	"countersign.io/countersign/cmd/internal/cli"
 	runproxy "countersign.io/countersign/cmd/internal/run/proxy"
+	"countersign.io/countersign/cmd/internal/run/reporter"
 	runsecrets "countersign.io/countersign/cmd/internal/run/secrets"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/selfreport"
 	"countersign.io/countersign/internal/footprint"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/proxy"
@@ -87,6 +89,7 @@ The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment
 				return fmt.Errorf("%w: --inbound or --outbound is required. For examples, run: `%s --help`",
 					identity.ErrInvalid, cmd.CommandPath())
 			}
+			defer p.startReports()()
 			s, err := p.open(cmd)
 			if err != nil {
 				return err
@@ -176,6 +179,9 @@ it is not found.`,
 			wanted.SetOnChange(onChange)
 			supply, err := runsecrets.New(wanted)
 			if err != nil {
+				if !d.on { // its agent is not running yet
+					reportSettings(p.newReporter(), cmd.Name())
+				}
 				return err
 			}
 			log, err := flagLogger(cmd, p.log)
@@ -187,6 +193,8 @@ it is not found.`,
 				return err
 			}
 			defer stop()
+			defer p.startReports()()
+			supply.Reports = p.Reports
 			s, err := p.open(cmd)
 			if err != nil {
 				return err
@@ -304,7 +312,27 @@ func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {
 	}
 	footprint.Configure(footprint.ProxyGOGC)
 	p.Version, p.Log, p.Settings = cmd.Root().Version, log, flagSettings(cmd.Flags())
-	return runproxy.New(cmd.Context(), p.Config)
+	s, err := runproxy.New(cmd.Context(), p.Config)
+	if errors.Is(err, identity.ErrInvalid) {
+		reportSettings(p.Reports, cmd.Name())
+	}
+	return s, err
+}
+
+func (p *proxyFlags) newReporter() *reporter.Reporter {
+	return reporter.New(func() (string, error) { return endpoint(p.endpoint) })
+}
+
+// startReports must come before open.
+func (p *proxyFlags) startReports() (stop func()) {
+	p.Reports = p.newReporter()
+	return p.Reports.Start()
+}
+
+// reportSettings tells the agent that a command does not start, because its supervisor may try again for ever.
+func reportSettings(reports *reporter.Reporter, of string) {
+	reports.Note(of, reporter.Failure{Cause: selfreport.Settings, Name: of})
+	reports.Flush()
 }
 
 func flagLogger(cmd *cobra.Command, c config.Log) (*slog.Logger, error) {

@@ -38,7 +38,7 @@ var reportedCauses = map[selfreport.Cause]advice{
 		"start the program, or correct the reload's command, signal or PID file, before the old certificate expires",
 	},
 	selfreport.Owner: {
-		"cannot write its files in %s, because their owner or group does not exist",
+		"cannot write its files in %s, because their owner or group was not found",
 		"create the user or the group, or correct its name in the configuration",
 	},
 	selfreport.Federation: {
@@ -98,6 +98,10 @@ var reportedCauses = map[selfreport.Cause]advice{
 		"cannot call %s, because that address cannot be reached",
 		"check the address in --outbound, and the firewalls and routes on the way",
 	},
+	selfreport.RouteReset: {
+		"cannot call %s, because the destination resets the connection, as a proxy does while its program is down",
+		"start the destination's program, or correct the address that its proxy forwards to (--inbound)",
+	},
 	selfreport.RouteHandshake: {
 		"cannot call %s, because the TLS handshake fails",
 		"check that the address in --outbound is that of the destination's proxy, and that both clocks are correct",
@@ -143,7 +147,7 @@ func (r *run) attempt() recentuse.Use {
 		name, _, _ := strings.Cut(report.Name, "#")
 		return recentuse.Use{Kind: recentuse.Secret, By: r.use.By, Of: name}
 	case selfreport.RouteUnresolved, selfreport.RouteRefused, selfreport.RouteUnreachable, selfreport.RouteHandshake,
-		selfreport.RouteOtherID:
+		selfreport.RouteReset, selfreport.RouteOtherID:
 		if _, to, _ := strings.Cut(report.Name, ","); isID(to) {
 			return recentuse.Use{Kind: recentuse.Pair, By: r.use.By, Of: to}
 		}

@@ -193,16 +193,17 @@ func (r reader) describeCall(h *harm) wording {
 		why = "The caller's proxy cannot connect to the destination"
 		out.remedy = "check that the destination has not crashed, the address in the route of the caller's proxy " +
 			"(--outbound), and the network between them. The log of the caller's proxy has the error"
-		if h.detail != nil && r.sees(h.detail) {
-			report := h.detail.report()
-			if words, ok := reportedCauses[report.Cause]; ok {
-				why, out.remedy = "The caller's proxy "+fmt.Sprintf(words.problem, quote(report.Name)), words.remedy
-			}
-		}
 	default:
 		why = "The caller's proxy reports " + quote(h.reason)
 		out.remedy = "check that the caller's route (--outbound) leads to the destination's proxy, and that both " +
 			"clocks are correct. The logs of both proxies have the error"
+	}
+
+	if h.detail != nil && h.cause != causeOtherID && r.sees(h.detail) { // the report knows the route and more causes
+		report := h.detail.report()
+		if words, ok := reportedCauses[report.Cause]; ok {
+			why, out.remedy = "The caller's proxy "+fmt.Sprintf(words.problem, quote(report.Name)), words.remedy
+		}
 	}
 
 	out.problem = what + " have failed " + r.history(h) + ". " + why

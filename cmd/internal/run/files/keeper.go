@@ -18,6 +18,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/cmd/internal/run/reporter"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
@@ -34,6 +35,7 @@ const (
 var (
 	errWaiting = errors.New("the agent has not answered yet")
 	errWriting = errors.New("writing the files")
+	errNoToken = errors.New("fetching the JWT-SVID")
 )
 
 // keeper keeps one folder. It works out what the folder should hold, and leaves the disk to files.Directory. Its
@@ -43,6 +45,7 @@ type keeper struct {
 	feed     *feed
 	log      *slog.Logger
 	reloads  *reloader
+	reports  *reporter.Reporter
 	dirs     []*files.Directory // several, if a name of spiffe-helper's has a directory in it
 	interval time.Duration      // between two comparisons with the disk
 	wake     retry.Signal       // the feed has news
@@ -124,6 +127,7 @@ func (k *keeper) keep(ctx context.Context, cannotStart func()) {
 		k.mu.Lock()
 		k.writeErr = err
 		k.mu.Unlock()
+		k.report(err)
 
 		hopeless := k.startError() != nil
 		switch {
@@ -277,7 +281,7 @@ func (k *keeper) token(ctx context.Context, f *file, m material, last *content) 
 	s, err := k.feed.client.FetchJWTSVID(ctx,
 		jwtsvid.Params{Audience: f.Audience[0], ExtraAudiences: f.Audience[1:], Subject: id})
 	if err != nil {
-		return nil, api.FromStatus(err)
+		return nil, fmt.Errorf("%w: %w", errNoToken, api.FromStatus(err))
 	}
 	data := []byte(s.Marshal())
 	return &content{

@@ -106,10 +106,11 @@ func mayHaveDynamicOwner(path string) bool {
 	if err != nil {
 		return true
 	}
-	isDynamic := func(id uint32) bool { return id >= firstDynamicID && id <= lastDynamicID }
 	st := info.Sys().(*syscall.Stat_t)
 	return isDynamic(st.Uid) || isDynamic(st.Gid)
 }
+
+func isDynamic(id uint32) bool { return id >= firstDynamicID && id <= lastDynamicID }
 
 func (k *keeper) lookUpOwner(ctx context.Context) ownership {
 	find := func(key string, db nameservice.Database, text string) (int, error) {

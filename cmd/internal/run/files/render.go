@@ -99,9 +99,11 @@ func (f *file) missingBundle(m material) error {
 	if f.TrustDomain == "" || len(chosen(f, m, "bundle", m.x509.Bundles())) > 0 {
 		return nil
 	}
-	return fmt.Errorf("%s has no roots, because the registration entry of %s does not federate with %s",
-		f.Name, m.svid.ID, f.TrustDomain)
+	return fmt.Errorf("%s has no roots, because the registration entry of %s %w with %s",
+		f.Name, m.svid.ID, errNotFederated, f.TrustDomain)
 }
+
+var errNotFederated = errors.New("does not federate")
 
 func (f *file) certificates(m material, part string) (certs []*x509.Certificate) {
 	switch part {

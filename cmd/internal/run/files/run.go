@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/cmd/internal/run/reporter"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/nameservice"
 	"countersign.io/countersign/internal/task/retry"
@@ -36,10 +37,14 @@ type Client interface {
 }
 
 // Run keeps the files until ctx ends. With c.Once it returns when all are written, or says why they are not.
-// The notifier may be nil.
-func Run(ctx context.Context, c *Config, client Client, notifier *health.Notifier, log *slog.Logger) error {
+// The notifier and the reporter may be nil.
+func Run(ctx context.Context, c *Config, client Client, notifier *health.Notifier, reports *reporter.Reporter,
+	log *slog.Logger) error {
 	r := newRunner(c, client, log, files.CheckInterval)
 	r.notifier = notifier
+	for _, k := range r.keepers {
+		k.reports = reports
+	}
 	return r.run(ctx)
 }
 
@@ -62,9 +67,10 @@ func newRunner(c *Config, client Client, log *slog.Logger, interval time.Duratio
 }
 
 func (r *runner) run(ctx context.Context) error {
-	for _, d := range r.Folders {
-		for _, f := range d.Files {
+	for _, k := range r.keepers {
+		for _, f := range k.Files {
 			if _, err := f.password(); err != nil {
+				k.report(err)
 				return err
 			}
 		}

@@ -59,7 +59,7 @@ func (w *Watch) hooks() (hooks []Hook) {
 // Write keeps the Standard files of one identity in dir, until ctx ends. It passes each answer of the Workload
 // API to written, once the files agree with it.
 func (w *Watch) Write(ctx context.Context, client Client, dir string, written func(*workloadapi.X509Context)) error {
-	return Run(ctx, w.config(dir, written), client, nil, w.Log)
+	return Run(ctx, w.config(dir, written), client, nil, nil, w.Log)
 }
 
 func (w *Watch) config(dir string, written func(*workloadapi.X509Context)) *Config {

@@ -16,6 +16,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/exit"
 	runprogram "countersign.io/countersign/cmd/internal/run/program"
+	"countersign.io/countersign/identity/selfreport"
 )
 
 const outboundVariable = "COUNTERSIGN_OUTBOUND_"
@@ -39,6 +40,7 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, s
 	log *slog.Logger) error {
 	command, err := runprogram.Find(argv)
 	if err != nil {
+		s.reportOnce(selfreport.Program, argv[0])
 		return err
 	}
 	serving, drain := context.WithCancel(context.WithoutCancel(ctx))

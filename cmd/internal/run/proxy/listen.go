@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 	"golang.org/x/time/rate"
 
+	"countersign.io/countersign/identity/selfreport"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/network/peercred"
 )
@@ -92,14 +93,16 @@ type userListener struct {
 	uids    []uint32
 	refused *refusals
 	log     *slog.Logger
+	report  func(selfreport.Cause)
 	// The limits are separate, so that another user's attempts cannot hide that an allowed program loses data.
 	otherLimit, unknownLimit rate.Sometimes
 }
 
-func onlyUsers(l net.Listener, uids []uint32, refused *refusals, log *slog.Logger) net.Listener {
+func onlyUsers(l net.Listener, uids []uint32, refused *refusals, log *slog.Logger,
+	report func(selfreport.Cause)) net.Listener {
 	const logEvery = 10 * time.Second
 	return &userListener{
-		Listener: l, uids: uids, refused: refused, log: log,
+		Listener: l, uids: uids, refused: refused, log: log, report: report,
 		otherLimit: rate.Sometimes{Interval: logEvery}, unknownLimit: rate.Sometimes{Interval: logEvery},
 	}
 }
@@ -113,8 +116,12 @@ func (l *userListener) Accept() (net.Conn, error) {
 
 		switch uid, err := callerUID(c); {
 		case err != nil:
+			if losesData(c, err) {
+				l.report(selfreport.UnknownUser)
+			}
 			l.refuse(c, &l.refused.unknownUser, &l.unknownLimit, err)
 		case !slices.Contains(l.uids, uid):
+			l.report(selfreport.OtherUser)
 			l.refuse(c, &l.refused.otherUser, &l.otherLimit, fmt.Errorf("the caller has uid %d, but only %v may use "+
 				"this workload's identity. To admit that user, restart the proxy with --allow-user %[1]d", uid, l.uids))
 		default:

@@ -12,6 +12,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"countersign.io/countersign/identity/selfreport"
 )
 
 // closedCaller returns a connection whose caller has sent and closed, and that caller's user, who is not root.
@@ -87,7 +89,8 @@ func TestLostDataIsReportedBesideOtherRefusals(t *testing.T) {
 	var refused refusals
 	var log strings.Builder
 	another := []uint32{uint32(os.Geteuid()) + 1}
-	if _, err := onlyUsers(l, another, &refused, slog.New(slog.NewTextHandler(&log, nil))).Accept(); err == nil {
+	only := onlyUsers(l, another, &refused, slog.New(slog.NewTextHandler(&log, nil)), func(selfreport.Cause) {})
+	if _, err := only.Accept(); err == nil {
 		t.Fatal("the listener admitted a caller")
 	}
 	if other, unknown := refused.otherUser.Load(), refused.unknownUser.Load(); other != 2 || unknown != 1 {

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/identity/selfreport"
 	"countersign.io/countersign/mesh/proxy"
 )
 
@@ -142,10 +143,11 @@ func TestSameUser(t *testing.T) {
 			t.Errorf("%s: the trial at the start failed: %v", a, err)
 		}
 		self := uint32(os.Geteuid())
-		must(onlyUsers(l, []uint32{self + 1, self}, new(refusals), quiet).Accept()).Close()
+		must(onlyUsers(l, []uint32{self + 1, self}, new(refusals), quiet, func(selfreport.Cause) {}).Accept()).Close()
 
 		go func() {
-			if c, err := onlyUsers(l, []uint32{self + 1}, new(refusals), quiet).Accept(); err == nil {
+			onlyAnother := onlyUsers(l, []uint32{self + 1}, new(refusals), quiet, func(selfreport.Cause) {})
+			if c, err := onlyAnother.Accept(); err == nil {
 				io.WriteString(c, "welcome")
 				c.Close()
 			}

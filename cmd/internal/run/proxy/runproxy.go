@@ -17,7 +17,9 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/cmd/internal/run/reporter"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/selfreport"
 	"countersign.io/countersign/internal/footprint"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
@@ -56,6 +58,7 @@ type Config struct {
 	Version           string
 	Log               *slog.Logger
 	Settings          diagnostics.Settings // nil: countersign-agent debug cannot reach it
+	Reports           *reporter.Reporter   // may be nil
 }
 
 // Service is a proxy with its client of the agent and its monitoring ports.
@@ -64,8 +67,10 @@ type Service struct {
 	Notifier *health.Notifier
 
 	log      *slog.Logger
-	routes   []*route // with the ports that were bound
-	pod      *pod     // nil without --mesh
+	reports  *reporter.Reporter
+	id       spiffeid.ID // of --id
+	routes   []*route    // with the ports that were bound
+	pod      *pod        // nil without --mesh
 	proxy    *proxy.Proxy
 	client   *feed.Client
 	reporter *feed.Reporter
@@ -80,11 +85,12 @@ type Service struct {
 // New checks the flags and binds all listeners. A fault of the flags wraps identity.ErrInvalid. The caller must call
 // Close.
 func New(ctx context.Context, c Config) (*Service, error) {
-	s := &Service{log: c.Log}
+	s := &Service{log: c.Log, reports: c.Reports}
 	id, err := s.parse(ctx, &c)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 	}
+	s.id = id
 	if err := s.open(&c, id); err != nil {
 		s.Close()
 		return nil, err
@@ -127,7 +133,7 @@ func (c *Config) completeRoutes(ctx context.Context) ([]*route, error) {
 }
 
 func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
-	conf := proxy.Config{Limits: c.Limits, Log: c.Log}
+	conf := proxy.Config{Limits: c.Limits, Log: c.Log, RouteTried: s.reportRoute}
 	for _, r := range s.routes {
 		if err := r.checkSource(); err != nil {
 			return err
@@ -145,7 +151,8 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 			if err := tryUserLookup(l); err != nil {
 				return fmt.Errorf("%s: %w", r.flag, err)
 			}
-			l = onlyUsers(l, r.users, &s.refused, c.Log)
+			l = onlyUsers(l, r.users, &s.refused, c.Log,
+				func(cause selfreport.Cause) { s.reportOnce(cause, r.listen.String()) })
 		}
 		conf.Outbound = append(conf.Outbound, proxy.Outbound{
 			Listener: l, Target: r.target.String(), ID: r.id, Protocol: r.protocol, ServerName: r.serverName,
@@ -181,6 +188,7 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 func (s *Service) bind(r *route) (net.Listener, error) {
 	l, err := listen(r.listen, r.mode)
 	if err != nil {
+		s.reportOnce(selfreport.Listen, r.listen.String())
 		return nil, listenError(r.flag, r.listen, err)
 	}
 	s.closers = append(s.closers, l)
@@ -225,6 +233,7 @@ func (s *Service) run(ctx context.Context, stopping <-chan struct{}) error {
 	g.Go(func() error { defer reported(); s.reporter.Run(serving); return nil })
 	g.Go(func() error { s.client.WatchIdentity(watching); return nil })
 	g.Go(func() error { s.sayWaiting(ctx); return nil })
+	g.Go(func() error { s.reportFaults(ctx); return nil })
 	g.Go(func() error { s.Notifier.Watch(ctx, s.ready, s.notes); return nil })
 	if len(s.routes) > 0 || s.pod != nil {
 		g.Go(func() error { s.client.WatchRules(watching); return nil })

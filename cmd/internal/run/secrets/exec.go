@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -16,6 +17,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"countersign.io/countersign/cmd/internal/run/reporter"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/secrets/secret"
@@ -41,6 +43,9 @@ type Flags struct {
 
 // Supply gives a program its secrets.
 type Supply struct {
+	// Reports, if it is set before Start, is told what the program lacks.
+	Reports *reporter.Reporter
+
 	flags          Flags
 	log            *slog.Logger
 	inEnv, inFiles []secrets.Item
@@ -192,6 +197,7 @@ func (s *Supply) Start(ctx context.Context, endpoint string, log *slog.Logger) (
 		}
 	})
 	if err := s.await(ctx, states); err != nil {
+		s.reportMissing(errors.Is(ctx.Err(), context.DeadlineExceeded))
 		return nil, err
 	}
 	env, err := s.environment()
@@ -235,6 +241,7 @@ func (s *Supply) environment() (env []string, err error) {
 	for _, it := range onePerOutput(s.inEnv) {
 		variable, value := variableOf(it), values[outputOf(it)]
 		if bytes.IndexByte(value, 0) >= 0 {
+			s.reportUnfit(it.Name)
 			if it.Placeholder != nil {
 				return nil, fmt.Errorf("%w: --template %s: a secret has a NUL byte, so it cannot be put in an "+
 					"environment variable. Use the encoding base64 instead of raw", identity.ErrInvalid, variable)
@@ -244,6 +251,7 @@ func (s *Supply) environment() (env []string, err error) {
 				identity.ErrInvalid, it.Selector)
 		}
 		if len(variable)+len("=")+len(value) >= 32*os.Getpagesize() { // the kernel's MAX_ARG_STRLEN
+			s.reportUnfit(it.Name)
 			return nil, fmt.Errorf("%w: secret %s is too large for an environment variable (%d bytes). Use "+
 				"--secret-file, or pick a field such as #url", identity.ErrInvalid, it.Selector, len(value))
 		}
@@ -253,6 +261,7 @@ func (s *Supply) environment() (env []string, err error) {
 		return env, nil
 	}
 	if s.lock, err = makeFolder(s.flags.Dir); err != nil {
+		s.reportWrite(err)
 		return nil, err
 	}
 	s.folder.Dir, s.folder.Log, s.pathOwners = s.lock.Name(), s.log, ownersAlong(s.lock.Name())
@@ -260,6 +269,7 @@ func (s *Supply) environment() (env []string, err error) {
 		env = append(env, variableOf(it)+"="+filepath.Join(s.folder.Dir, outputOf(it)))
 	}
 	_, err = s.folder.Sync()
+	s.reportWrite(err)
 	return env, err
 }
 

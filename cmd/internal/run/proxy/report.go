@@ -1,0 +1,65 @@
+package proxy
+
+import (
+	"context"
+	"errors"
+	"net"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+
+	"countersign.io/countersign/cmd/internal/run/reporter"
+	"countersign.io/countersign/identity/selfreport"
+	"countersign.io/countersign/mesh/proxy/feed"
+)
+
+// reportFaults tells the agent until ctx ends why the proxy cannot work. It leaves out a missing identity, which the
+// members see themselves.
+func (s *Service) reportFaults(ctx context.Context) {
+	s.client.Await(ctx, func(st *feed.State) bool {
+		var f reporter.Failure
+		switch s.fault().Reason {
+		case feed.FaultOtherID:
+			f = reporter.Failure{Cause: selfreport.OtherIdentity, Name: st.ID.String()}
+		case feed.FaultOldAgent, feed.FaultNoRules, feed.FaultNoRoom, feed.FaultOlderRules, feed.FaultBadRules:
+			f = reporter.Failure{Cause: selfreport.Intentions, ID: st.ID.String()}
+		}
+		s.reports.Set("proxy", f)
+		return false
+	})
+}
+
+// reportRoute is proxy.Config.RouteTried.
+func (s *Service) reportRoute(route string, cause selfreport.Cause) {
+	if cause == "" {
+		s.reports.Set(route, reporter.Failure{})
+	} else {
+		s.reportOnce(cause, route)
+	}
+}
+
+func (s *Service) reportOnce(cause selfreport.Cause, name string) {
+	f := reporter.Failure{Cause: cause, Name: name, ID: s.id.String()}
+	if s.client != nil {
+		f.ID = s.client.State().ID.String()
+	}
+	s.reports.Note(name, f)
+}
+
+// losesData reports whether the refusal of a caller with this error loses anything. A probe of the port connects and
+// closes at once too, but sends nothing.
+func losesData(c net.Conn, why error) bool {
+	conn, ok := c.(syscall.Conn)
+	if !ok || !errors.Is(why, errCallerClosed) {
+		return true
+	}
+
+	var waiting int
+	if raw, err := conn.SyscallConn(); err == nil {
+		_ = control(raw, func(fd int) (err error) { // after an error, nothing is waiting
+			waiting, _, err = unix.Recvfrom(fd, make([]byte, 1), unix.MSG_PEEK|unix.MSG_DONTWAIT)
+			return err
+		})
+	}
+	return waiting > 0
+}

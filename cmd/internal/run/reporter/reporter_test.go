@@ -1,0 +1,109 @@
+package reporter
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"path/filepath"
+	"slices"
+	"testing"
+
+	"github.com/spiffe/go-spiffe/v2/proto/spiffe/workload"
+	"google.golang.org/grpc"
+
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/identity/selfreport"
+)
+
+const web, shop = "spiffe://example.org/web", "spiffe://example.org/shop"
+
+// agent gives its callers two identities, and keeps their reports.
+type agent struct {
+	workload.UnimplementedSpiffeWorkloadAPIServer
+	meshv1.UnimplementedMeshServer
+	heard chan string
+}
+
+func (*agent) FetchX509SVID(_ *workload.X509SVIDRequest,
+	stream grpc.ServerStreamingServer[workload.X509SVIDResponse]) error {
+	return stream.Send(&workload.X509SVIDResponse{Svids: []*workload.X509SVID{{SpiffeId: web}, {SpiffeId: shop}}})
+}
+
+func (a *agent) Report(_ context.Context, req *meshv1.ReportRequest) (*meshv1.ReportResponse, error) {
+	for _, t := range req.Traffic {
+		a.heard <- t.To + ": " + t.Reason
+	}
+	return &meshv1.ReportResponse{}, nil
+}
+
+// newReporter also returns a function that flushes, and requires these reports.
+func newReporter(t *testing.T) (*Reporter, func(want ...string)) {
+	path := filepath.Join(t.TempDir(), "s")
+	l, err := net.Listen("unix", path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	server, a := grpc.NewServer(), &agent{heard: make(chan string, 2*maxFailures)}
+	workload.RegisterSpiffeWorkloadAPIServer(server, a)
+	meshv1.RegisterMeshServer(server, a)
+	go func() { _ = server.Serve(l) }()
+	t.Cleanup(server.Stop)
+
+	r := New(func() (string, error) { return "unix://" + path, nil })
+	return r, func(want ...string) {
+		t.Helper()
+		r.Flush()
+		var got []string
+		for len(a.heard) > 0 {
+			got = append(got, <-a.heard)
+		}
+		slices.Sort(got)
+		if !slices.Equal(got, want) {
+			t.Errorf("the agent has heard %q, want %q", got, want)
+		}
+	}
+}
+
+func TestLastingFailureIsRepeatedUntilItEnds(t *testing.T) {
+	r, expect := newReporter(t)
+	r.Set("folder", Failure{Cause: selfreport.Reload, Name: "/run/shop", ID: shop})
+	r.Set("proxy", Failure{Cause: selfreport.OtherIdentity, Name: "x", ID: "spiffe://example.org/gone"})
+	expect(shop+": reload /run/shop", web+": other-identity x")
+
+	r.Set("proxy", Failure{})
+	expect(shop+": reload /run/shop", web+": ended other-identity x")
+	expect(shop + ": reload /run/shop")
+}
+
+func TestSuccessBetweenFailedAttemptsIsReported(t *testing.T) {
+	r, expect := newReporter(t)
+	refused := Failure{Cause: selfreport.RouteRefused, Name: "db"}
+	r.Note("db", refused)
+	expect(web + ": route-refused db")
+	expect()
+
+	r.Set("db", Failure{})
+	r.Note("db", refused)
+	expect(web + ": ended route-refused db")
+}
+
+func TestCommandWithoutAFailureDoesNotConnect(t *testing.T) {
+	r := New(func() (string, error) {
+		t.Error("the reporter has looked for its agent, want no connection")
+		return "", net.ErrClosed
+	})
+	stop := r.Start()
+	r.Note("db", Failure{Cause: selfreport.RouteRefused, Name: "db"})
+	r.Set("db", Failure{})
+	stop()
+}
+
+func TestFailuresAreLimited(t *testing.T) {
+	r := New(nil)
+	for i := range 2 * maxFailures {
+		r.Note("", Failure{Cause: selfreport.Write, Name: fmt.Sprint(i)})
+	}
+	if len(r.failures) != maxFailures {
+		t.Errorf("the reporter holds %d failures, want %d", len(r.failures), maxFailures)
+	}
+}
