@@ -12,7 +12,8 @@ const web = "spiffe://example.org/web"
 
 // Agents and members of 0.11.0 have the same NormalizeTraffic, and reject a whole message if one record fails it.
 func TestEveryReportIsValidTraffic(t *testing.T) {
-	for _, name := range []string{"", "/run/my web", "a\nb\x00\xff", strings.Repeat("é", 999), strings.Repeat("\a", 999)} {
+	names := []string{"", "/run/my web", "a\nb\x00\xff", strings.Repeat("é", 999), strings.Repeat("\a", 999)}
+	for _, name := range names {
 		for _, ended := range []bool{false, true} {
 			sent, now := Report{Cause: SecretUnavailable, Name: name, Ended: ended}, time.Now()
 			traffic, err := identity.NormalizeTraffic(sent.Traffic(web, now), now)

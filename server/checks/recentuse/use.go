@@ -73,7 +73,8 @@ func IdentitiesOf(workload []identity.Selector, agent, action string) (all []Use
 		var lasting []string
 		for _, s := range workload {
 			isLogin := s.Name() == "systemd:unit" && !strings.HasSuffix(string(s), ".service") // each has a new scope
-			if !isLogin && slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(string(s), p) }) {
+			isWanted := slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(string(s), p) })
+			if isWanted && !isLogin {
 				lasting = append(lasting, string(s))
 			}
 		}
