@@ -101,7 +101,8 @@ func (a *Agent) find(ctx context.Context, wl *attestor.Workload, s *cache.Stream
 	for try := 0; ; try++ {
 		w, err := a.fetch(ctx, wl, outdatedRetries)
 		if wl.Unanswered != nil && err != nil && !fault.Transient(err) {
-			return nil, wl.Unanswered // an entry may need the name, and a refusal would make the caller drop what it has
+			// An entry may need the name, and a refusal would make the caller drop what it has.
+			return nil, wl.Unanswered
 		}
 		if err != nil || s == nil {
 			return w, err
