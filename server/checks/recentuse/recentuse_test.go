@@ -57,7 +57,7 @@ func TestWhichWorkloadsShareASuccess(t *testing.T) {
 		first, second string // the agent, and then the selectors
 		want          bool
 	}{
-		{"a systemd:unit:s-1.scope unix:sha256:1 unix:uid:1", "a systemd:unit:s-2.scope unix:sha256:2 unix:uid:1", true},
+		{"a systemd:unit:1.scope unix:sha256:1 unix:uid:1", "a systemd:unit:2.scope unix:sha256:2 unix:uid:1", true},
 		{"a systemd:unit:w.service unix:path:/1 unix:uid:1", "a systemd:unit:w.service unix:path:/2 unix:uid:1", true},
 		{"a systemd:unit:w.service unix:path:/1 unix:uid:1", "a systemd:unit:x.service unix:path:/1 unix:uid:1", true},
 		{"a " + pod + "k8s:pod-name:1 k8s:sa:web", "b " + pod + "k8s:pod-name:2 k8s:sa:web", true},
@@ -106,7 +106,7 @@ func TestFullMemoryDropsSuccessesOfTheIdentityThatHasMost(t *testing.T) {
 		}
 	}
 	if _, ok := m.Last(oldestJob); ok || !slices.Equal(m.Crowded(), []string{job}) {
-		t.Errorf("the oldest job is remembered: %t, and %q have lost successes; want false and the job", ok, m.Crowded())
+		t.Errorf("the oldest job is known: %t, and %q have lost successes; want false and the job", ok, m.Crowded())
 	}
 
 	now = now.Add(Window + time.Minute)
