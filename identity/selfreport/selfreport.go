@@ -45,12 +45,14 @@ const (
 	Program           Cause = "program"      // the program, which cannot be started
 )
 
-// The causes of proxy, which exec runs too. The name is the address of a listener.
+// The causes of proxy, which exec runs too. The name is the address of a listener, or as the comment says.
 const (
 	Listen      Cause = "listen"
 	Accept      Cause = "accept"
 	OtherUser   Cause = "other-user"   // a local user may not use the listener
 	UnknownUser Cause = "unknown-user" // the caller's user cannot be looked up, so its data is dropped
+	ProgramDown Cause = "program-down" // the target of an inbound route takes no connection
+	Hosts       Cause = "hosts"        // the annotation in which a pod lists a host name that does not resolve
 	Intentions  Cause = "intentions"   // it has none that it can use; there is no name
 )
 

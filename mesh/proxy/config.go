@@ -26,9 +26,9 @@ type Config struct {
 	Log      *slog.Logger     // nil: no log
 	Now      func() time.Time // nil: time.Now; for certificates, rules and records
 
-	// RouteTried, if it is set, is told how each connection of an Outbound has fared. route is TARGET,ID, and the cause
-	// is empty if the destination has proven its name. It must not block.
-	RouteTried func(route string, cause selfreport.Cause)
+	// Tried, if it is set, is told how each attempt to reach a route's target or to resolve a listed host has ended.
+	// The cause is empty after a success. Package selfreport says what the name is. It must not block.
+	Tried func(name string, cause selfreport.Cause)
 
 	// Tests replace DNS for the targets of Outbound.
 	lookup func(ctx context.Context, network, host string) ([]netip.Addr, error)

@@ -66,10 +66,21 @@ func causeOf(err error, general selfreport.Cause) selfreport.Cause {
 	return general
 }
 
-// routeTried calls Config.RouteTried.
-func (p *Proxy) routeTried(to destination, cause selfreport.Cause) {
-	if p.cfg.RouteTried != nil {
-		p.cfg.RouteTried(to.target+","+to.ids[0], cause)
+func (p *Proxy) tried(name string, cause selfreport.Cause) {
+	if p.cfg.Tried != nil {
+		p.cfg.Tried(name, cause)
+	}
+}
+
+// programTried takes the outcome of a dial to the program. In a pod the caller chooses the port, so a closed one says
+// nothing about the program.
+func (c *conn) programTried(err error) {
+	switch {
+	case c.route.captured:
+	case err == nil:
+		c.p.tried(c.route.target, "")
+	case causeOf(err, selfreport.ProgramDown) != "":
+		c.p.tried(c.route.target, selfreport.ProgramDown)
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/selfreport"
 	"countersign.io/countersign/internal/network/cloudmetadata"
 	"countersign.io/countersign/internal/network/resolve"
 	"countersign.io/countersign/mesh"
@@ -119,13 +120,17 @@ func (c *conn) findHostAgain() bool {
 	ctx, cancel := context.WithTimeout(c.p.life, c.p.cfg.Limits.DialTimeout)
 	defer cancel()
 	name, err := c.p.hosts.FindAgain(ctx, c.outside().to)
-	if err != nil {
-		c.lookupFailed(err)
-	}
+	c.noteLookup(err)
 	return c.outside().setResolved(name)
 }
 
-func (c *conn) lookupFailed(err error) {
+func (c *conn) noteLookup(err error) {
+	if err == nil {
+		c.p.tried(mesh.AnnotationOutsideHosts, "")
+		return
+	}
+
+	c.p.tried(mesh.AnnotationOutsideHosts, selfreport.Hosts)
 	c.row.log.warn(c.p.cfg.Log, "cannot resolve a host name", "port", c.service.Port, "error", printable(err),
 		"hint", "check the pod's DNS server, and that the annotation "+mesh.AnnotationOutsideHosts+" has full names, "+
 			"because search domains do not apply")
@@ -199,9 +204,7 @@ func (c *conn) hostTargets(name string) (targets []*conn, denial intention.Decis
 	ctx, cancel := context.WithTimeout(c.p.life, wait)
 	defer cancel()
 	addrs, err := c.p.hosts.Addresses(ctx, name, dialled)
-	if err != nil {
-		c.lookupFailed(err)
-	}
+	c.noteLookup(err)
 	addrs = slices.DeleteFunc(addrs, isReserved) // even if a range in the other annotation covers them
 	// The pod may have no route in the other IP family, so its addresses come last.
 	otherFamily := func(a netip.Addr) int { return a.BitLen() ^ dialled.Addr().BitLen() }

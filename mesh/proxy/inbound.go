@@ -137,6 +137,7 @@ func (c *conn) probeProgram() error {
 		return nil
 	}
 	probe, err := c.newSocket(c.p.life, c.route.target, c.p.cfg.Limits.DialTimeout)
+	c.programTried(err)
 	if errors.Is(err, syscall.ECONNREFUSED) {
 		return err
 	}
@@ -208,6 +209,7 @@ func (c *conn) refuseStranger(client *secure, err error) {
 
 func (c *conn) dialProgram() (*socket, error) {
 	s, err := c.dial(c.p.life, c.route.target)
+	c.programTried(err)
 	if c.route.program != nil && errors.Is(err, syscall.ECONNREFUSED) {
 		c.route.program.down.Store(true)
 	}

@@ -60,12 +60,13 @@ func (p *Proxy) serveOutbound(to destination, s *socket) {
 		return
 	}
 
+	route := to.target + "," + to.ids[0]
 	if c.reachRoute(to) {
-		p.routeTried(to, "")
+		p.tried(route, "")
 		return
 	}
 	if c.routeFailure != "" {
-		p.routeTried(to, c.routeFailure)
+		p.tried(route, c.routeFailure)
 	}
 	c.finish(false)
 }

@@ -69,8 +69,8 @@ var reportedCauses = map[selfreport.Cause]advice{
 	selfreport.Program: {"cannot start its program %s", "check that the program exists and is executable"},
 
 	selfreport.Listen: {
-		"does not start, because its proxy cannot listen on %s",
-		"stop the process that has the address, or choose an address that the proxy's user may listen on",
+		"does not start, because it cannot listen on %s",
+		"stop the process that has the address, or choose an address that the command's user may listen on",
 	},
 	selfreport.Accept: {
 		"cannot accept connections on %s", "raise the proxy's limit of open files (ulimit -n, or LimitNOFILE)",
@@ -82,6 +82,14 @@ var reportedCauses = map[selfreport.Cause]advice{
 	selfreport.UnknownUser: {
 		"drops what callers send to %s, because its proxy cannot look up their user, as when they close at once",
 		"listen on unix:/PATH instead of TCP, or admit every user with --same-user=false",
+	},
+	selfreport.ProgramDown: {
+		"takes no calls, because the program behind its proxy does not answer at %s",
+		"start that program, or correct the address that its proxy forwards to (--inbound)",
+	},
+	selfreport.Hosts: {
+		"cannot resolve a host name in its annotation %s",
+		"write full names there, because search domains do not apply, and check the pod's DNS server",
 	},
 	selfreport.Intentions: {
 		"has a proxy that gets no intentions that it can use%.0s", "read the log of its agent, and restart the proxy",

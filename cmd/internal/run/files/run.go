@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/cmd/internal/run/reporter"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/selfreport"
 	"countersign.io/countersign/internal/network/nameservice"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/telemetry/health"
@@ -41,7 +42,7 @@ type Client interface {
 func Run(ctx context.Context, c *Config, client Client, notifier *health.Notifier, reports *reporter.Reporter,
 	log *slog.Logger) error {
 	r := newRunner(c, client, log, files.CheckInterval)
-	r.notifier = notifier
+	r.notifier, r.reports = notifier, reports
 	for _, k := range r.keepers {
 		k.reports = reports
 	}
@@ -53,6 +54,7 @@ type runner struct {
 	feed     *feed
 	keepers  []*keeper
 	notifier *health.Notifier
+	reports  *reporter.Reporter
 }
 
 func newRunner(c *Config, client Client, log *slog.Logger, interval time.Duration) *runner {
@@ -82,6 +84,7 @@ func (r *runner) run(ctx context.Context) error {
 	if r.Health != "" && !r.Once {
 		l, err := net.Listen("tcp", r.Health)
 		if err != nil {
+			r.reports.Note(r.Health, reporter.Failure{Cause: selfreport.Listen, Name: r.Health})
 			return fmt.Errorf("listening for health checks: %w", err)
 		}
 		s := &http.Server{

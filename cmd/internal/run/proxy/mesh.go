@@ -21,6 +21,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/run/proxy/directory"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/selfreport"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/telemetry/health"
@@ -107,6 +108,7 @@ func (s *Service) bindPod(host string, port uint16) (net.Listener, error) {
 	plain.SetMultipathTCP(false) // such a socket does not tell the original destination
 	l, err := plain.Listen(context.Background(), "tcp", net.JoinHostPort(host, strconv.Itoa(int(port))))
 	if err != nil {
+		s.reportOnce(selfreport.Listen, "port "+strconv.Itoa(int(port)))
 		return nil, fmt.Errorf("%w. The proxy needs the ports %d to %d. To use other ports, set the pod annotation "+
 			"%s to the first of three consecutive free ports",
 			err, s.pod.OutboundPort(), s.pod.ProbePort(), mesh.AnnotationProxyPort)

@@ -29,12 +29,12 @@ func (s *Service) reportFaults(ctx context.Context) {
 	})
 }
 
-// reportRoute is proxy.Config.RouteTried.
-func (s *Service) reportRoute(route string, cause selfreport.Cause) {
+// reportAttempt is proxy.Config.Tried.
+func (s *Service) reportAttempt(name string, cause selfreport.Cause) {
 	if cause == "" {
-		s.reports.Set(route, reporter.Failure{})
+		s.reports.Set(name, reporter.Failure{})
 	} else {
-		s.reportOnce(cause, route)
+		s.reportOnce(cause, name)
 	}
 }
 

@@ -133,9 +133,10 @@ func (c *Config) completeRoutes(ctx context.Context) ([]*route, error) {
 }
 
 func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
-	conf := proxy.Config{Limits: c.Limits, Log: c.Log, RouteTried: s.reportRoute}
+	conf := proxy.Config{Limits: c.Limits, Log: c.Log, Tried: s.reportAttempt}
 	for _, r := range s.routes {
 		if err := r.checkSource(); err != nil {
+			s.reportOnce(selfreport.Settings, r.flag)
 			return err
 		}
 		l, err := s.bind(r)
@@ -149,6 +150,7 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 		}
 		if r.users != nil {
 			if err := tryUserLookup(l); err != nil {
+				s.reportOnce(selfreport.UnknownUser, r.listen.String())
 				return fmt.Errorf("%s: %w", r.flag, err)
 			}
 			l = onlyUsers(l, r.users, &s.refused, c.Log,
