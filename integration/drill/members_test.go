@@ -92,6 +92,11 @@ func (d *drill) replaceMember() {
 	m := d.member()
 	d.await("the others have a leader", m.succeeds("countersign entry list"))
 	d.checkReports(dead.name)
+	if d.manual != d.target { // the last release has no --replace
+		m.follow("operate/cluster: cluster remove", "ca-3", dead.name)
+		d.addMember(dead.name, m)
+		return
+	}
 	m.run("countersign token create --server --write join --replace " + dead.name)
 	d.joinMember(dead.name, m)
 }

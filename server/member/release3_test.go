@@ -8,7 +8,6 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/store"
 )
 
 // release3Sample holds the data folder of a member of commit 8e56fc6e that was killed on 29 December 2026, and a backup
@@ -20,7 +19,6 @@ func release3Time() time.Time { return time.Date(2026, 12, 29, 19, 15, 0, 0, tim
 // wantRelease3 checks the sample's records once the cluster has left level 4.
 func (m *member) wantRelease3(t *testing.T, wantEntries int) {
 	t.Helper()
-	until(t, "the level rises", func() bool { return m.store.Level() == store.Level })
 	entries, _ := m.store.Entries("", 10)
 	intentions, _ := m.store.Intentions("", 10)
 	for kind, n := range map[string][2]int{

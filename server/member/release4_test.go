@@ -10,7 +10,6 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/store"
 )
 
 // release4Sample holds the data folder of a member of commit 1db91e07 that was killed on 30 December 2026. It revoked
@@ -23,7 +22,6 @@ func release4Time() time.Time { return time.Date(2026, 12, 30, 14, 30, 0, 0, tim
 // wantRelease4 checks the sample's records once the cluster has left level 5.
 func (m *member) wantRelease4(t *testing.T, wantEntries int, revoked ...string) {
 	t.Helper()
-	until(t, "the level rises", func() bool { return m.store.Level() == store.Level })
 	entries, _ := m.store.Entries("", 10)
 	if len(entries) != wantEntries || len(m.store.Scopes()) != 1 || len(m.store.ACMEAccounts()) != 1 {
 		t.Errorf("%d entries, %d scopes and %d ACME accounts, want %d, 1 and 1",

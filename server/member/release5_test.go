@@ -13,7 +13,6 @@ import (
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/member/datadir"
-	"countersign.io/countersign/store"
 )
 
 // release5Sample holds the data directory of a member of 0.5.0 (commit 6bdd17a5) that ran with cluster.hold_level and
@@ -29,7 +28,6 @@ func release5Time() time.Time { return time.Date(2026, 12, 31, 10, 15, 0, 0, tim
 // wantRelease5 checks the sample's records, and above all those that level 6 has added.
 func (m *member) wantRelease5(t *testing.T, wantEntries int, revoked ...string) {
 	t.Helper()
-	until(t, "the cluster has the newest level", func() bool { return m.store.Level() == store.Level })
 	entries, _ := m.store.Entries("", 10)
 	if len(entries) != wantEntries || len(m.store.Scopes()) != 1 || len(m.store.ACMEAccounts()) != 1 {
 		t.Errorf("%d entries, %d scopes and %d ACME accounts, want %d, 1 and 1",

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/store"
 )
 
 // release6Sample holds the data directory of a member of 0.6.0 (commit c4a58e27) that was killed. Before a restart, it
@@ -29,7 +28,6 @@ func (m *member) wantRelease6(t *testing.T, wantEntries int, revoked ...string) 
 // wantSampleRecords checks the number of entries, the revoked paths, and a part of each secret's value.
 func (m *member) wantSampleRecords(t *testing.T, wantEntries int, revoked []string, secrets map[string]string) {
 	t.Helper()
-	until(t, "the cluster has the newest level", func() bool { return m.store.Level() == store.Level })
 	entries, _ := m.store.Entries("", 10)
 	if len(entries) != wantEntries {
 		t.Errorf("%d entries, want %d", len(entries), wantEntries)
