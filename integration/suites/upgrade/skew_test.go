@@ -148,7 +148,8 @@ func TestSkewWithNextRelease(t *testing.T) {
 	f.Load.Stop()
 	f.Load.Wg.Wait()
 	works(f, t, other)
-	tooOld(f, t, harness.Bin, fmt.Sprint("level ", store.Level+1), fmt.Sprint("only supports level ", store.Level))
+	tooOld(f, t, harness.Bin, f.MustAdmin("token", "create", "--server"),
+		fmt.Sprint("level ", store.Level+1), fmt.Sprint("only supports level ", store.Level))
 }
 
 // TestJoinsBetweenReleases lets members of both releases join a cluster that began with the last one.
@@ -213,6 +214,8 @@ func TestSkewWithLastRelease(t *testing.T) {
 	worksUnder(b, harness.LastLevel)
 	f.Swap(t, b, harness.Bin)
 	f.Swap(t, c, harness.Bin)
+	worksUnder(b, harness.LastLevel)
+	token := f.MustAdmin("token", "create", "--server") // the last release cannot read a token of the new level
 	finishUpgrade(f, harness.Bin, harness.LastLevel, store.Level)
 	worksUnder(a, store.Level)
 	f.Load.Stop()
@@ -220,7 +223,8 @@ func TestSkewWithLastRelease(t *testing.T) {
 	f.Check(t)
 
 	if harness.LastLevel < store.Level {
-		tooOld(f, t, last, fmt.Sprint("level ", store.Level), fmt.Sprint("only supports level ", harness.LastLevel))
+		tooOld(f, t, last, token, fmt.Sprint("level ", store.Level),
+			fmt.Sprint("only supports level ", harness.LastLevel))
 		downgradeIsRefused(f, t, c, last)
 		works(f, t, other)
 	}
@@ -352,11 +356,10 @@ func TestSnapshotsBetweenReleases(t *testing.T) {
 }
 
 // tooOld tries to join with binaries of too low a level.
-func tooOld(f *harness.Faults, t *testing.T, old string, words ...string) {
+func tooOld(f *harness.Faults, t *testing.T, old, token string, words ...string) {
 	t.Helper()
 	p := harness.NewPlace(t, "ca-9", "")
 	p.Cluster.Bin = old
-	token := f.MustAdmin("token", "create", "--server")
 	said := p.NotStarted(t, p.JoinFile(t, token), harness.ExitFailure,
 		append([]string{`member "ca-9"`, "Install the version that the other members run"}, words...)...)
 	t.Logf("it is told: %s", said)

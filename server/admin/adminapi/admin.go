@@ -151,6 +151,9 @@ func (s *Service) CreateToken(ctx context.Context,
 	if agent, err := node.JoinAgent(s.cfg.TrustDomain, token, s.cfg.Now()); err == nil { // else it is a member's
 		rpc.About(ctx, agent.ID)
 	}
+	if old.agent != "" {
+		rpc.About(ctx, "", audit.Detail{Key: "replaces", Value: old.agent})
+	}
 	s.cfg.Log.Info("join token created", "token", token.ID, "purpose", token.Purpose, "kube_cluster", token.KubeCluster,
 		"kube_node", token.KubeNode, "expires_at", token.ExpiresAt)
 	return &adminv1.CreateTokenResponse{

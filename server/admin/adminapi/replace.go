@@ -17,7 +17,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/audit/nodenames"
-	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/change/effects"
 )
 
@@ -53,7 +52,7 @@ func (s *Service) resolveReplacement(ctx context.Context,
 		err = fmt.Errorf("%w: the name %q is ambiguous. Give --replace one of these instead: %s",
 			identity.ErrInvalid, req.Replace, effects.Some(all))
 	case len(agents) == 1:
-		old, err = s.replaceAgent(ctx, req, agents[0])
+		old, err = s.replaceAgent(req, agents[0])
 	case len(members) == 1:
 		old, err = s.replaceMember(ctx, req, members[0])
 	case req.Purpose == identity.JoinServer: // the command is repeated, or the leader has removed the dead member
@@ -101,12 +100,11 @@ func (s *Service) replaceMember(ctx context.Context, req *adminv1.CreateTokenReq
 }
 
 // replaceAgent refuses an agent that is shut out, because the new agent has another ID and would not be.
-func (s *Service) replaceAgent(ctx context.Context, req *adminv1.CreateTokenRequest, id string) (replaced, error) {
+func (s *Service) replaceAgent(req *adminv1.CreateTokenRequest, id string) (replaced, error) {
 	a, ok := s.cfg.State.Agent(id)
 	if !ok {
 		return replaced{}, unknownAgent(id, false)
 	}
-	rpc.About(ctx, id)
 	_, bannedWith := s.cfg.State.BannedWith(a)
 	parsed, _ := spiffeid.FromString(id) // no block has an invalid ID
 	switch {

@@ -5,10 +5,12 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/audit/nodenames"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/checks/failures"
 )
@@ -54,7 +56,6 @@ func (s *Service) attestJoin(ctx context.Context, r node.Request) (identity.Agen
 			return identity.Agent{}, block.BlockError(old)
 		}
 		details = append(details, audit.Detail{Key: "replaces", Value: token.Replaces})
-		rpc.About(ctx, token.Replaces)
 	}
 	if len(lasting) > 0 {
 		a.Key = lasting
@@ -64,5 +65,18 @@ func (s *Service) attestJoin(ctx context.Context, r node.Request) (identity.Agen
 	if err := s.auditAdmission(ctx, &a, details...); err != nil {
 		return identity.Agent{}, err
 	}
-	return s.cfg.State.AdmitAgent(ctx, now, hash, a)
+	replaced, _ := s.cfg.State.Agent(token.Replaces)
+	a, err = s.cfg.State.AdmitAgent(ctx, now, hash, a)
+	if err == nil && replaced != nil {
+		s.auditEviction(ctx, replaced, token.ID)
+	}
+	return a, err
+}
+
+// auditEviction ends the replaced agent's story in the audit log, as an admin's eviction would.
+func (s *Service) auditEviction(ctx context.Context, old *identity.Agent, token string) {
+	e := s.cfg.RPC.EventOfPart(ctx, adminv1.Admin_EvictAgent_FullMethodName, &adminv1.NameRequest{Name: old.ID})
+	e.Outcome = audit.OK
+	e.Details = append(nodenames.Details(old), audit.Detail{Key: "join_token", Value: token})
+	_ = s.cfg.RPC.Record(context.WithoutCancel(ctx), e) // it is too late to refuse, and the attempt is on record
 }
