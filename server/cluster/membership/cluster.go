@@ -194,7 +194,8 @@ func (s *Service) PlanRemovalOfDead(ctx context.Context, id string) (remove func
 			return err
 		}
 		event.Outcome = audit.OK
-		_ = s.cfg.RPC.Record(context.WithoutCancel(ctx), event) // it is too late to refuse, and the attempt is on record
+		// It is too late to refuse, and the attempt is on record.
+		_ = s.cfg.RPC.Record(context.WithoutCancel(ctx), event)
 		return nil
 	}, nil
 }

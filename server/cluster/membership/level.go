@@ -164,31 +164,32 @@ func (s *Service) examineLevel(x *checks.Report) {
 	if have >= s.cfg.Level {
 		return
 	}
-	f := finding.Finding{Severity: checks.Notice, Subject: place.Cluster()}
-	f.Problem = fmt.Sprintf("the newest features are disabled, because the cluster is at feature level %d and this "+
+	problem := fmt.Sprintf("the newest features are disabled, because the cluster is at feature level %d and this "+
 		"release supports level %d", have, s.cfg.Level)
 	if fixes := featurelevel.FixesAbove(have); len(fixes) > 0 {
-		f.Problem += ". These fixes wait for that level: " + strings.Join(fixes, "; ")
+		problem += ". These fixes wait for that level: " + strings.Join(fixes, "; ")
 	}
 
 	const finish = "once you are sure that you will not roll back, run: `countersign cluster finish-upgrade`"
+	severity := checks.Notice
+	var remedy string
 	switch v := s.surveyLevels(x.Healths); {
 	case v.lowest <= have:
-		f.Severity, f.Remedy = checks.Warning, "upgrade the members that run an older version"
+		severity, remedy = checks.Warning, "upgrade the members that run an older version"
 	case len(v.silent) > 0:
-		f.Severity, f.Remedy = checks.Warning, "the level rises only while every member answers, so start or remove "+
+		severity, remedy = checks.Warning, "the level rises only while every member answers, so start or remove "+
 			strings.Join(v.silent, ", ")
 	case len(v.holders) > 0:
-		f.Problem += fmt.Sprintf(". The level is held by cluster.hold_level on %s, and the last member was upgraded "+
+		problem += fmt.Sprintf(". The level is held by cluster.hold_level on %s, and the last member was upgraded "+
 			"on %s", strings.Join(v.holders, ", "), v.upgradedAt.UTC().Format(time.DateOnly))
-		f.Remedy = finish
+		remedy = finish
 		if x.Now.Sub(v.upgradedAt) >= rollbackTime {
-			f.Severity = checks.Warning
+			severity = checks.Warning
 		}
 	default:
-		f.Problem += ". The level rises by itself at " + v.risesAt(have).UTC().Format(time.RFC3339) +
+		problem += ". The level rises by itself at " + v.risesAt(have).UTC().Format(time.RFC3339) +
 			", which rules out a rollback"
-		f.Remedy = "wait. To raise the level sooner, " + finish
+		remedy = "wait. To raise the level sooner, " + finish
 	}
-	x.Put(f)
+	x.Put(finding.Finding{Severity: severity, Subject: place.Cluster(), Problem: problem, Remedy: remedy})
 }

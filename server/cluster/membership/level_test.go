@@ -110,13 +110,13 @@ func TestLevelRisesAWeekAfterTheLastUpgrade(t *testing.T) {
 		ahead      time.Duration // of the leader's clock
 		doubt      error
 	}{
-		"too early":             {from: levelBefore, want: levelBefore, ago: rollbackTime - time.Minute},
-		"due":                   {from: levelBefore, want: newLevel, ago: rollbackTime + time.Minute},
-		"one clock is ahead":    {from: levelBefore, want: levelBefore, ago: 2 * rollbackTime, ahead: 2 * rollbackTime},
-		"in doubt":              {from: levelBefore, want: levelBefore, ago: 2 * rollbackTime, doubt: errors.New("jump")},
-		"a new CA":              {from: featurelevel.NewCluster, want: newLevel},
-		"an old backup":         {from: levelBefore - 3, want: levelBefore},
-		"an old level in doubt": {from: levelBefore - 3, want: levelBefore, doubt: errors.New("jump")},
+		"too early":        {from: levelBefore, want: levelBefore, ago: rollbackTime - time.Minute},
+		"due":              {from: levelBefore, want: newLevel, ago: rollbackTime + time.Minute},
+		"a clock is ahead": {from: levelBefore, want: levelBefore, ago: 2 * rollbackTime, ahead: 2 * rollbackTime},
+		"in doubt":         {from: levelBefore, want: levelBefore, ago: 2 * rollbackTime, doubt: errors.New("jump")},
+		"a new CA":         {from: featurelevel.NewCluster, want: newLevel},
+		"an old backup":    {from: levelBefore - 3, want: levelBefore},
+		"old, in doubt":    {from: levelBefore - 3, want: levelBefore, doubt: errors.New("jump")},
 	} {
 		r, _ := upgrading(t, c.from, &peers.MemberInfo{Level: newLevel, UpgradedAt: now.AddDate(0, -1, 0)},
 			&peers.MemberInfo{Level: newLevel, UpgradedAt: now.Add(-c.ago)})
