@@ -97,7 +97,7 @@ func ManualDuties() []Duty {
 		of("TestNodesDrainedAndLost", kube, "", "helm test"),
 
 		of("TestMesh/manual", kube, "NAMESPACE", "kubectl label namespace countersign pod-", "kubectl exec",
-			"kubectl delete secretsyncs", "kubectl get intentions"),
+			"kubectl get intentions"),
 		of("TestMesh/manual", "docs/access/mesh.md", "shop", "kubectl ", "countersign mesh status"),
 		of("TestMesh/manual", "docs/access/mesh-egress.md", "shop", "kubectl ", "countersign mesh status"),
 		of("TestMesh/manual", "docs/access/mesh-off.md", "shop NAMESPACE", "#Take a namespace out"),
@@ -113,7 +113,6 @@ func ManualDuties() []Duty {
 		of("TestGuideToStrict", "docs/access/mesh-egress.md", "", "#List what the pods call",
 			"#Remove the egress label"),
 		of("TestGuideToStrict", "docs/access/mesh-off.md", "NAMESPACE", ""),
-		of("TestGuideToStrict", kube, "", "kubectl get namespaces"),
 		of("TestTutorialOnKubernetes", "docs/start/kubernetes-tutorial.md", "", ""),
 		of("TestGuideOnTwoClusters", "docs/install/joined-clusters.md", "ca.example.org:8443 east.example.org:8443",
 			""),

@@ -108,7 +108,7 @@ func (s *busyShop) uninstall() {
 	}
 	s.awaitRollouts()
 
-	if left := p.typeGuide("Uninstall", "kubectl get namespaces"); left != "" {
+	if left := p.m.OK("kubectl get namespaces -l countersign.io/mesh"); left != "" {
 		p.T.Fatalf("these namespaces are still in the mesh, want none:\n%s", left)
 	}
 	p.m.OK("countersign uninstall kube --set mesh.enabled=true | kubectl delete --ignore-not-found -f -")
