@@ -69,7 +69,8 @@ func (w *entryWriter) try(ctx context.Context, e *adminv1.Entry) error {
 	return nil
 }
 
-// withdraw reduces the stored entries of a refused resource to what it still wants.
+// withdraw reduces the stored entries of a refused resource to what it still wants. An entry stays as it is if even its
+// withdrawal is refused, because the workloads' other IDs would then get what its ID is denied.
 func (w *entryWriter) withdraw(ctx context.Context, have []*identity.Entry, want []*adminv1.Entry) error {
 	var errs []error
 	for _, h := range have {
@@ -78,19 +79,43 @@ func (w *entryWriter) withdraw(ctx context.Context, have []*identity.Entry, want
 			continue
 		}
 		if kept != nil {
-			ctx := ctx
-			if h.ProcessesOnly() { // its tombstone looks like a new entry for pods, although it matches none
-				ctx = accepting(ctx, []string{string(warning.DefaultIDLost)})
-			}
 			err := w.update(ctx, kept)
+			if isSideEffect(err) && len(kept.Selectors) > len(h.Selectors) && stillWanted(h, want) != nil {
+				// The pods that the narrower entry leaves out need a withdrawn one, so there must be two.
+				kept.Id = ""
+				if err = w.create(ctx, kept); err == nil {
+					err = w.retire(ctx, h)
+				}
+			}
+			if isSideEffect(err) {
+				continue
+			}
 			if err == nil || errors.Is(err, identity.ErrUnavailable) {
 				errs = append(errs, err)
 				continue
 			}
 		}
-		errs = append(errs, w.remove(ctx, h.ID))
+		if err := w.retire(ctx, h); !isSideEffect(err) {
+			errs = append(errs, err)
+		}
 	}
 	return errors.Join(errs...)
+}
+
+// retire deletes an entry. If the members refuse that, because its pods would escape a deny under the default ID, it
+// leaves a placeholder, which gives them neither ID. It then still returns the refusal, so that it is called again.
+func (w *entryWriter) retire(ctx context.Context, e *identity.Entry) error {
+	refusal := w.remove(ctx, e.ID)
+	if !isSideEffect(refusal) || !isLive(e) {
+		return refusal
+	}
+
+	placeholder := tombstone(e, nil)
+	placeholder.Hint = placeholderHint
+	if err := w.update(ctx, placeholder); err != nil && !isSideEffect(err) {
+		return err
+	}
+	return refusal
 }
 
 // stillWanted returns the part of a stored entry that one of the wanted entries gives too, or nil. Its pods keep their

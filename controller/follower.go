@@ -208,7 +208,7 @@ func (f *follower[T]) Reconcile(ctx context.Context, req ctrl.Request) (ctrl.Res
 	before := obj.DeepCopyObject().(client.Object)
 	var good string
 	if ending {
-		if err = f.end(ctx, obj.GetName()); err == nil {
+		if err = f.end(accepting(ctx, acceptedBy(obj)), obj.GetName()); err == nil {
 			if err = f.removeFinalizer(ctx, obj); err == nil {
 				f.superseded.add(req.Name, read, held, "") // none is present any more
 			}

@@ -394,7 +394,7 @@ func (r *identities) syncEntries(ctx context.Context, owner string, want []*admi
 		return refusal
 	}
 	for _, e := range surplus {
-		errs = append(errs, r.remove(ctx, e.ID))
+		errs = append(errs, r.retire(ctx, e))
 	}
 	return errors.Join(errs...)
 }

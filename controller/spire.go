@@ -26,6 +26,7 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/config/importer"
 	"countersign.io/countersign/identity"
 )
@@ -58,7 +59,7 @@ const (
 //
 // It never writes to them. SPIRE's controller manager may still run and owns their status, and a finalizer of ours
 // would stand in the way of going back. So it reports by events, and finds the records of deleted resources by their
-// managed_by. One worker makes all calls of Reconcile, and owns the fields other than blocked and hints.
+// managed_by. One worker makes all calls of Reconcile, and owns the fields other than blocked, hints and denied.
 type spireResources struct {
 	entryWriter
 	reader  client.Reader // a cache, which watch fills
@@ -85,6 +86,7 @@ type spireResources struct {
 	caughtUp     bool              // the cache has once had the same ClusterFederatedTrustDomains as the API server
 	bundles      map[string]bool   // the last result of knownBundles
 
+	denied     sync.Map             // by template of IDs: whether a deny names some of them
 	stuckSince map[string]time.Time // by owner: since when creating its entries has failed
 	allowedIDs map[string]string    // by owner: the last declaration.id that the members did not refuse
 }
@@ -228,11 +230,12 @@ func (r *spireResources) putSPIFFEIDs(ctx context.Context, all []*unstructured.U
 	}
 	r.planner = &podPlanner{
 		td: r.cfg.TrustDomain, cluster: r.cfg.Cluster, sees: kube.sees, all: read, rivals: r.rivalsForPods(read),
-		held: r.entries.of, data: templateData{
+		defaultID: kube.usual, held: r.entries.of, data: templateData{
 			TrustDomain: r.cfg.TrustDomain.Name(), ClusterName: cmp.Or(r.cfg.SPIRE.ClusterName, r.cfg.Cluster),
 			ClusterDomain: r.cfg.SPIRE.ClusterDomain,
 		},
 	}
+	names[newPodsName] = true
 	prefix := kindSPIFFEID.owner(r.cfg.Cluster, "")
 	for _, owner := range r.entries.owners(prefix) {
 		name, namespace, _ := strings.Cut(owner[len(prefix):], "/")
@@ -273,7 +276,21 @@ func (r *spireResources) putNamespace(ctx context.Context, name string) error {
 	for _, s := range plan.selecting {
 		declared[owner(s.object.GetName())] = declaration{s.SPIFFEIDTemplate, acceptedBy(s.object)}
 	}
-	refused, err := r.sync(ctx, owners, plan.entries, declared)
+	if err := r.entries.fresh(ctx); err != nil {
+		return err
+	}
+	// Without an answer, what the resources withdraw must still go, and the entries for new pods stay as they are.
+	cover, unanswered := r.coverNewPods(ctx, plan, name)
+	if unanswered != nil {
+		owners = slices.DeleteFunc(owners, func(o string) bool { return o == owner(newPodsName) })
+	}
+	refused, err := r.sync(ctx, owners, slices.Concat(plan.entries, cover), declared)
+	if err = cmp.Or(err, unanswered, refused[owner(newPodsName)]); isSideEffect(err) {
+		err = nil // it is tried again, and the resource whose entry is in the way reports it
+	}
+	if again, _ := r.coverNewPods(ctx, plan, name); err == nil && len(again) != len(cover) {
+		r.enqueue(name) // the members have just refused or allowed a new ID
+	}
 	for _, s := range plan.selecting {
 		if fault := cmp.Or(plan.faults[s], refused[owner(s.object.GetName())]); fault != nil {
 			r.say(s.object, name, corev1.EventTypeWarning, reasonRefused, "Countersign: "+importer.Reason(fault))
@@ -337,28 +354,19 @@ func (r *spireResources) sync(ctx context.Context, owners []string, want []*iden
 	if err != nil {
 		return nil, err
 	}
-	for owner, refusal := range refused {
-		if refusal == nil {
-			continue
-		}
-		err := r.coverLaterPods(ctx, owner, want)
-		if errors.Is(err, identity.ErrUnavailable) {
-			return refused, err
-		}
-		failure = cmp.Or(failure, err) // it must not hold up the other owners
-	}
 	isHeld := func(owner string) bool { _, held := refused[owner]; return held }
 	owners = slices.DeleteFunc(slices.Clone(owners), isHeld)
 	want = slices.DeleteFunc(slices.Clone(want), func(e *identity.Entry) bool { return isHeld(e.ManagedBy) })
 
 	key := func(e *identity.Entry) string { return fmt.Sprintf("%s %q", e.SPIFFEID, e.Selectors) }
-	unwanted, byKey := map[string]bool{}, map[string]*identity.Entry{}
+	unwanted, byKey := map[string]*identity.Entry{}, map[string]*identity.Entry{}
 	for _, owner := range owners {
 		for _, e := range r.entries.of(owner) {
-			unwanted[e.ID], byKey[key(e)] = true, e
+			unwanted[e.ID], byKey[key(e)] = e, e
 		}
 	}
 	stuck, outdated := map[string]bool{}, map[string]bool{} // by owner, and by entry ID
+	served := map[string]bool{}                             // by owner and selectors
 	for _, e := range want {
 		var err error
 		ctx := accepting(ctx, declared[e.ManagedBy].accepted)
@@ -374,6 +382,7 @@ func (r *spireResources) sync(ctx context.Context, owners []string, want []*iden
 			return refused, err
 		case err == nil:
 			delete(unwanted, next.Id)
+			served[fmt.Sprint(e.ManagedBy, e.Selectors)] = true
 		case reason == reasonFailed:
 			failure = cmp.Or(failure, err)
 			stuck[e.ManagedBy] = stuck[e.ManagedBy] || old == nil
@@ -384,7 +393,6 @@ func (r *spireResources) sync(ctx context.Context, owners []string, want []*iden
 			refused[e.ManagedBy] = cmp.Or(refused[e.ManagedBy], err)
 		}
 	}
-	r.sideEffect = slices.ContainsFunc(slices.Collect(maps.Values(refused)), isSideEffect)
 	for _, owner := range owners {
 		if !r.awaitsReplacement(owner, stuck[owner]) {
 			continue
@@ -395,14 +403,34 @@ func (r *spireResources) sync(ctx context.Context, owners []string, want []*iden
 			}
 		}
 	}
-	for id := range unwanted { // including those that could not be updated, which may give too much
-		if err := r.remove(ctx, id); errors.Is(err, identity.ErrUnavailable) {
+	// These include the entries that could not be updated, which may give too much. An entry for new pods goes first,
+	// because the members would not see that a pod escapes a deny while it is there.
+	for _, e := range slices.SortedFunc(maps.Values(unwanted), func(a, b *identity.Entry) int {
+		return cmp.Compare(removalRank(a), removalRank(b))
+	}) {
+		accepted := declared[e.ManagedBy].accepted
+		if isLive(e) && isForOnePod(e.Selectors) && served[fmt.Sprint(e.ManagedBy, e.Selectors)] {
+			// holdNewIDs has allowed the template, so the pod's own labels or annotations give it another ID.
+			accepted = []string{string(warning.IDChanged)}
+		}
+		switch err := r.retireFromPod(accepting(ctx, accepted), e); {
+		case errors.Is(err, identity.ErrUnavailable):
 			return refused, err
-		} else if err != nil {
+		case isSideEffect(err):
+			refused[e.ManagedBy] = cmp.Or(refused[e.ManagedBy], err)
+		default:
 			failure = cmp.Or(failure, err)
 		}
 	}
+	r.sideEffect = slices.ContainsFunc(slices.Collect(maps.Values(refused)), isSideEffect)
 	return refused, failure
+}
+
+func removalRank(e *identity.Entry) int {
+	if isPlaceholder(e) && !isForOnePod(podSelectors(e)) {
+		return 0
+	}
+	return 1
 }
 
 // awaitsReplacement records whether creating one of the owner's entries has just failed, and reports whether its old

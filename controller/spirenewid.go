@@ -1,15 +1,11 @@
 package controller
 
 import (
-	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"slices"
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/config/importer/spire"
 	"countersign.io/countersign/identity"
 )
@@ -65,58 +61,11 @@ func (r *spireResources) holdNewIDs(ctx context.Context, owners []string, want [
 	return held, nil
 }
 
-// placeholderHint marks a withdrawn entry for a pod that never had the old ID. Unlike a tombstone, it is not compared
-// with the new ID, and is deleted with its pod.
+// placeholderHint marks a withdrawn entry that only keeps the default ID from pods. Unlike a tombstone, it is not
+// compared with a new ID.
 const placeholderHint = "refused"
 
 func isPlaceholder(e *identity.Entry) bool { return !isLive(e) && e.Hint == placeholderHint }
-
-// coverLaterPods gives a placeholder to each pod that a refused owner selects, but has no entry for. The tombstone of a
-// single pod does not match the pod that replaces it, which would get the default ID and so escape the deny.
-func (r *spireResources) coverLaterPods(ctx context.Context, owner string, want []*identity.Entry) (failure error) {
-	have := r.entries.of(owner)
-	i := slices.IndexFunc(have, func(e *identity.Entry) bool {
-		return !isLive(e) && !isPlaceholder(e) && isForOnePod(podSelectors(e))
-	})
-	if i < 0 {
-		return nil
-	}
-
-	uncovered := map[string]*identity.Entry{} // by selectors
-	for _, e := range want {
-		if e.ManagedBy == owner {
-			uncovered[fmt.Sprint(e.Selectors)] = e
-		}
-	}
-	var obsolete []string
-	for _, e := range have {
-		selectors := fmt.Sprint(podSelectors(e))
-		if isPlaceholder(e) && uncovered[selectors] == nil {
-			obsolete = append(obsolete, e.ID)
-		}
-		delete(uncovered, selectors)
-	}
-
-	// A placeholder gives no ID, so a pod that loses its default ID to it escapes no deny.
-	ctx = accepting(ctx, []string{string(warning.DefaultIDLost)})
-	for _, e := range uncovered {
-		selectors := identity.SortSelectors(append(slices.Clone(e.Selectors), identity.Withdrawn))
-		err := r.create(ctx, &adminv1.Entry{
-			SpiffeId: have[i].SPIFFEID, Selectors: selectorTexts(selectors), Hint: placeholderHint, ManagedBy: owner,
-		})
-		if errors.Is(err, identity.ErrUnavailable) {
-			return err
-		} else if !errors.Is(err, identity.ErrExists) { // another owner's equal entry covers the pod too
-			failure = cmp.Or(failure, err)
-		}
-	}
-	for _, id := range obsolete {
-		if err := r.remove(ctx, id); err != nil {
-			return cmp.Or(failure, err)
-		}
-	}
-	return failure
-}
 
 // tryNewIDs returns the members' refusal if one of the stored entries has successors, and none of them is allowed.
 func (r *spireResources) tryNewIDs(ctx context.Context, have, want []*identity.Entry) error {

@@ -12,9 +12,10 @@ import (
 )
 
 const (
-	withdrawn = " " + string(identity.Withdrawn)
-	byLabel   = `spiffe://example.org/{{ index .PodMeta.Labels "app" }}`
-	inRedTeam = `, namespaceSelector: {matchLabels: {team: red}}`
+	withdrawn     = " " + string(identity.Withdrawn)
+	byLabel       = `spiffe://example.org/{{ index .PodMeta.Labels "app" }}`
+	newPodsInShop = "/ns/{k8s:ns}/sa/{k8s:sa} k8s:ns:shop" + withdrawn // keeps the default ID from them
+	inRedTeam     = `, namespaceSelector: {matchLabels: {team: red}}`
 )
 
 // denyDB makes the member refuse any other ID for an entry that gives /db, as it does if a deny names that ID.
@@ -87,19 +88,16 @@ func TestRefusedTemplateOutlastsItsPods(t *testing.T) {
 
 	const tombstone = "/db k8s:ns:shop k8s:pod-uid:db-1" + withdrawn
 	w.setSpec(o, "spiffeIDTemplate", byLabel+"/v2")
-	w.has(tombstone)
+	w.has(tombstone, newPodsInShop)
 	w.delete(spirePod("shop", "db-1", "", nil))
-	w.has(tombstone)
-	w.create(spirePod("shop", "db-2", "db", map[string]string{"app": "db"}))
-	w.has(tombstone, "/db k8s:ns:shop k8s:pod-uid:db-2"+withdrawn) // which keeps the default ID from that pod
+	w.has(tombstone, newPodsInShop)
 
-	// The entries of later pods do not pile up, and a pod that would get nothing from the resource has none.
-	w.delete(spirePod("shop", "db-2", "", nil))
+	// A pod that would get nothing from the resource has its default ID, once the controller has seen it.
 	w.create(spirePod("shop", "db-3", "db", map[string]string{"app": "db"}))
 	w.create(spirePod("shop", "unlabelled", "db", nil))
 	w.restart()
 	w.settle()
-	w.has(tombstone, "/db k8s:ns:shop k8s:pod-uid:db-3"+withdrawn)
+	w.has(tombstone, newPodsInShop, "/ns/{k8s:ns}/sa/{k8s:sa} k8s:ns:shop k8s:pod-uid:unlabelled"+withdrawn)
 
 	w.member.sideEffect = nil
 	w.has("/db/v2 k8s:ns:shop k8s:pod-uid:db-3")
@@ -137,7 +135,7 @@ func TestPlaceholdersEndWithTheRefusal(t *testing.T) {
 			o, tombstone := w.refuseTemplate(", hint: " + placeholderHint) // which makes no tombstone a placeholder
 			w.delete(spirePod("shop", "db-1", "", nil))
 			w.create(spirePod("shop", "db-2", "db", map[string]string{"app": "db"}))
-			w.has(tombstone, "/db"+pod+withdrawn)
+			w.has(tombstone, newPodsInShop)
 
 			c.end(w, o)
 			w.restart()
@@ -149,14 +147,14 @@ func TestPlaceholdersEndWithTheRefusal(t *testing.T) {
 func TestFailedPlaceholderIsReported(t *testing.T) {
 	w := newSPIREWorld(t)
 	_, tombstone := w.refuseTemplate("")
-	w.create(spirePod("shop", "db-2", "db", map[string]string{"app": "db"}))
+	w.create(spirePod("shop", "unlabelled", "db", nil))
 
 	w.member.denied = identity.ErrDenied
 	if _, err := w.r.Reconcile(t.Context(), requestFor("shop")); !errors.Is(err, identity.ErrDenied) {
-		t.Errorf("err = %v, want the failure, because the pod still has its default ID", err)
+		t.Errorf("err = %v, want the failure, because the pod still lacks its default ID", err)
 	}
 	w.member.denied = nil
-	w.has(tombstone, "/db k8s:ns:shop k8s:pod-uid:db-2"+withdrawn)
+	w.has(tombstone, newPodsInShop, "/ns/{k8s:ns}/sa/{k8s:sa} k8s:ns:shop k8s:pod-uid:unlabelled"+withdrawn)
 }
 
 // A template that reads a label asks for the ID to follow that label.

@@ -72,11 +72,12 @@ func (s *spiffeID) reductions() []string {
 
 // podPlanner turns the ClusterSPIFFEIDs into entries, one namespace at a time. It makes no requests.
 type podPlanner struct {
-	td      spiffeid.TrustDomain
-	cluster string
-	data    templateData // without a pod
-	all     []*spiffeID  // the oldest first
-	sees    bool         // the members can watch the pods' labels
+	td        spiffeid.TrustDomain
+	cluster   string
+	data      templateData // without a pod
+	all       []*spiffeID  // the oldest first
+	defaultID string       // the cluster's path template; empty: none
+	sees      bool         // the members can watch the pods' labels
 
 	rivals map[string][]*identity.Entry         // by hint
 	held   func(owner string) []*identity.Entry // the entries that exist
@@ -92,6 +93,7 @@ type namespacePlan struct {
 	selecting []*spiffeID        // the fallbacks last, and otherwise the oldest first
 	perPod    map[*spiffeID]bool // those that addPod makes entries for
 	entries   []*identity.Entry
+	unserved  []*corev1.Pod       // those that addPod has found no ID for
 	faults    map[*spiffeID]error // about the first pod that gets nothing although it is selected
 
 	rivals map[*spiffeID]entriesByPod // those that may match in this namespace
@@ -244,6 +246,9 @@ func (p *podPlanner) addPod(plan *namespacePlan, pod *corev1.Pod, services []str
 			fail(err)
 		}
 	}
+	if len(given) == 0 {
+		plan.unserved = append(plan.unserved, pod)
+	}
 }
 
 // add adds a pod's entry, unless it has a rival. If the resource lacks a bundle, it adds what the pod already has.
@@ -284,9 +289,16 @@ func (p *podPlanner) forPod(s *spiffeID, data *templateData, services []string) 
 			return nil, err
 		}
 	}
-	e.Selectors = identity.SortSelectors(append(e.Selectors, identity.Selector("k8s:cluster:"+p.cluster),
-		identity.Selector("k8s:ns:"+data.PodMeta.Namespace), identity.Selector("k8s:pod-uid:"+data.PodMeta.UID)))
+	ofPod := p.selectorsOfPod(data.PodMeta.Namespace, data.PodMeta.UID)
+	e.Selectors = identity.SortSelectors(append(e.Selectors, ofPod...))
 	return e, checkSPIREEntry(p.td, e)
+}
+
+func (p *podPlanner) selectorsOfPod(namespace, uid string) []identity.Selector {
+	return []identity.Selector{
+		identity.Selector("k8s:cluster:" + p.cluster), identity.Selector("k8s:ns:" + namespace),
+		identity.Selector("k8s:pod-uid:" + uid),
+	}
 }
 
 // render returns the entry with only the selectors of workloadSelectorTemplates that the data leaves open. It returns

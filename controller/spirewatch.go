@@ -72,6 +72,9 @@ func (r *spireResources) applyChanges(all []identity.Change) {
 			r.kube.forget()
 			r.enqueue(requestSPIFFEIDs)
 		}
+		if c.Reset || c.SecretPolicy != "" || isDeny(c.OldIntention) || isDeny(c.NewIntention) {
+			r.forgetDenies()
+		}
 		if c.Reset || c.Federation != "" {
 			r.partner.all.forget()
 			r.enqueue(requestFederations)
@@ -79,6 +82,17 @@ func (r *spireResources) applyChanges(all []identity.Change) {
 		if c.Reset {
 			r.enqueue(requestStatic)
 		}
+	}
+}
+
+func isDeny(r *identity.Intention) bool { return r != nil && r.Action == identity.Deny }
+
+// forgetDenies plans the namespaces again, if any has asked about denies.
+func (r *spireResources) forgetDenies() {
+	for range r.denied.Range {
+		r.denied.Clear()
+		r.enqueue(requestSPIFFEIDs)
+		return
 	}
 }
 

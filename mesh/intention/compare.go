@@ -2,6 +2,7 @@ package intention
 
 import (
 	"slices"
+	"time"
 
 	"countersign.io/countersign/identity"
 )
@@ -52,3 +53,10 @@ func coversMatch(a, b identity.HTTPMatch) bool {
 }
 
 func coversPath(a, b string) bool { return a == "" || identity.Pattern(a).Matches(b) }
+
+// DeniesMore reports whether a is an enforced deny of some calls that b does not deny, or not for as long.
+func DeniesMore(a, b *identity.Intention, now time.Time) bool {
+	denies := func(r *identity.Intention) bool { return r.Action == identity.Deny && !r.Shadow && !r.Expired(now) }
+	lasts := b.ExpiresAt.IsZero() || (!a.ExpiresAt.IsZero() && !b.ExpiresAt.Before(a.ExpiresAt))
+	return denies(a) && !(denies(b) && lasts && Covers(b, a))
+}

@@ -6,10 +6,16 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"time"
+
+	"google.golang.org/grpc/metadata"
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/mesh/intention"
 )
 
 // Result is a rule that a member has stored or deleted, or would in a dry run.
@@ -32,6 +38,21 @@ func Put(ctx context.Context, c adminv1.IntentionsClient, r *identity.Intention)
 	return Result{
 		Intention: api.IntentionFromWire(res.Intention), Warnings: append(res.Warnings, warnings...),
 	}, nil
+}
+
+// Update is Put for a person's edit of old. If that would deny more on a managed rule, it creates a deny without an
+// owner instead, and leaves the rule as it is. The manager would otherwise lift the deny at its next run.
+func Update(ctx context.Context, c adminv1.IntentionsClient, old, r *identity.Intention) (Result, error) {
+	if old.ManagedBy == "" || !intention.DeniesMore(r, old, time.Now()) {
+		return Put(ctx, c, r)
+	}
+
+	deny := *r
+	deny.ID, deny.ManagedBy, deny.Revision, deny.CreatedAt = "", "", 0, time.Time{}
+	if old.Action == identity.Allow { // overriding that allow is the purpose
+		ctx = metadata.AppendToOutgoingContext(ctx, callmeta.AcceptHeader, string(warning.DenyOverrides))
+	}
+	return Put(ctx, c, &deny)
 }
 
 // Delete deletes a rule. A dry run fails where the deletion would.

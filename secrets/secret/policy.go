@@ -66,6 +66,12 @@ func PolicyKey(prefix string, id identity.Pattern) string { return prefix + " " 
 // Key identifies the policy, also in messages and audit records.
 func (p *Policy) Key() string { return PolicyKey(p.Prefix, p.ID) }
 
+// DeniesMore reports whether the policy denies a capability that other, which may be nil, does not deny.
+func (p *Policy) DeniesMore(other *Policy) bool {
+	isNew := func(c Capability) bool { return other == nil || !other.Deny || !slices.Contains(other.Can, c) }
+	return p.Deny && slices.ContainsFunc(p.Can, isNew)
+}
+
 // Normalize returns a policy in its stored form. A denial without capabilities denies all of them. The error wraps
 // identity.ErrInvalid.
 func Normalize(p Policy) (Policy, error) {

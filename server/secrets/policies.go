@@ -70,7 +70,7 @@ func (s *Service) setPolicy(ctx context.Context, asked secret.Policy) (secret.Po
 			return asked, nil, err
 		}
 		next := successor(old, asked, callmeta.Accepted(ctx))
-		if deniesMore(old, next) {
+		if next.DeniesMore(old) {
 			// An owner may shorten or prune its own deny, so its next apply would lift this one without being asked to.
 			next.ManagedBy = ""
 		}
@@ -106,12 +106,6 @@ func successor(old *secret.Policy, next secret.Policy, accepted []string) *secre
 			func(c secret.Capability) bool { return !slices.Contains(both, c) })
 	}
 	return &next
-}
-
-// deniesMore reports whether next denies a capability that old, which may be nil, does not deny.
-func deniesMore(old, next *secret.Policy) bool {
-	isNew := func(c secret.Capability) bool { return old == nil || !old.Deny || !slices.Contains(old.Can, c) }
-	return next.Deny && slices.ContainsFunc(next.Can, isNew)
 }
 
 // DeleteSecretPolicy deletes a policy and returns it. The audit record says what the policy was.

@@ -309,7 +309,7 @@ func entryDelete(a *admin) *cobra.Command {
 				return nothingReturned(c.DeleteEntry(ctx, req))
 			})
 		},
-	}, behaviour{argument: cli.AsID, shortNames: entryNamesToChange(), dryRun: true, strict: true})
+	}, behaviour{argument: cli.AsID, shortNames: entryNamesToChange(), dryRun: true, strict: true, accept: true})
 }
 
 // nameEntry adds the SPIFFE ID to an entry's ID if the member tells it promptly. The change that follows must not

@@ -220,7 +220,10 @@ func intentionUpdate(a *admin) *cobra.Command {
 	var f intentionFlags
 	cmd := a.declare(&cobra.Command{
 		Use: "update INTENTION-ID", Short: "Change the named fields of an intention", Args: cobra.ExactArgs(1),
-		Long: "Change the named fields of an intention. An empty note, as in --note '', removes the note.",
+		Long: `Change the named fields of an intention. An empty note, as in --note '', removes the note.
+
+If the change would deny more on a managed intention, the command creates a separate deny without an owner, so that the
+next apply cannot lift it. The manager itself passes --managed-by to edit in place.`,
 		Example: `  countersign intention update 7C2E4F --shadow=false
   countersign intention update 7C2E4F --port 5432,5433 --expires-in 0`,
 		ValidArgsFunction: a.completeIntentions,
@@ -241,7 +244,15 @@ func intentionUpdate(a *admin) *cobra.Command {
 							"Create a separate intention instead",
 						identity.ErrInvalid, r.ID, old.ManagedBy)
 				}
-				res, err := rulefile.Put(ctx, c, &r)
+				stored := api.IntentionFromWire(old)
+				if cmd.Flags().Changed("managed-by") { // the manager itself edits its intention
+					stored.ManagedBy = ""
+				}
+				res, err := rulefile.Update(ctx, c, &stored, &r)
+				if err == nil && res.ID != r.ID {
+					a.confirm("Created deny intention %s without an owner. Intention %s is unchanged, because %s "+
+						"would undo the edit", res.ID, r.ID, r.ManagedBy)
+				}
 				return intentionOutcome(cmd, &res, conn), err
 			})
 		},

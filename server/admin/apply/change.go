@@ -35,6 +35,8 @@ type kind[T any] struct {
 	perOwner         bool
 	// narrowing is set for the kinds whose records can be edited into narrower ones with another identity.
 	narrowing *narrowing[T]
+	// deniesMore reports whether a denies something that b does not. Only kinds with denies have it.
+	deniesMore func(x *run, a, b *T) bool
 	// inherit copies to the desired record what the stored one decides.
 	inherit func(*run, *pairing[T])
 	// deleted says in the audit record what a deleted record was, if its call does. It is optional.

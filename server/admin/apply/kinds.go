@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/change/write"
@@ -119,7 +120,8 @@ func intentions() *kind[identity.Intention] {
 		inherit: func(_ *run, p *pairing[identity.Intention]) { p.next.ID = p.old.ID },
 		deleted: func(r *identity.Intention) audit.Details { return rpc.IntentionDetails(api.IntentionToWire(r)) },
 
-		narrowing: narrowedIntentions(),
+		narrowing:  narrowedIntentions(),
+		deniesMore: func(x *run, a, b *identity.Intention) bool { return intention.DeniesMore(a, b, x.now) },
 	}
 }
 
@@ -139,6 +141,7 @@ func secretPolicies() *kind[secret.Policy] {
 		key:     (*secret.Policy).Key,
 		deleted: func(p *secret.Policy) audit.Details { return rpc.SecretPolicyDetails(write.PolicyToWire(p)) },
 
-		narrowing: narrowedPolicies(),
+		narrowing:  narrowedPolicies(),
+		deniesMore: func(_ *run, a, b *secret.Policy) bool { return a.DeniesMore(b) },
 	}
 }

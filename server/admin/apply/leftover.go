@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/change/effects"
+	"countersign.io/countersign/server/change/manifest"
 	"countersign.io/countersign/store/overlap"
 )
 
@@ -27,6 +28,8 @@ type narrowing[T any] struct {
 	names func(*T) (a, b string, ok bool)
 	// narrows reports whether next grants a part of what old does. Their names overlap.
 	narrows func(next, old *T) bool
+	// byHand says that a record without an owner counts too, if it has the same names. Wider ones may be anybody's.
+	byHand bool
 }
 
 func narrowedEntries() *narrowing[identity.Entry] {
@@ -48,6 +51,7 @@ func narrowedIntentions() *narrowing[identity.Intention] {
 			keepsAll := !next.Shadow && intention.Covers(next, old)
 			return !old.Shadow && within && intention.SharePort(old, next) && !keepsAll
 		},
+		byHand: true,
 	}
 }
 
@@ -66,7 +70,8 @@ func narrowedPolicies() *narrowing[secret.Policy] {
 // refuseNarrowed gives a refusal to each new record that narrows one of left, which are the owner's records that the
 // files lack and that stay.
 func (m *matcher[T]) refuseNarrowed(left []*T, fresh []*pairing[T]) {
-	if m.narrowing == nil || len(left) == 0 {
+	owner := m.x.options.Owner
+	if m.narrowing == nil || len(left) == 0 || (owner == "" && !m.narrowing.byHand) {
 		return
 	}
 	index := overlap.New[*T]()
@@ -79,10 +84,15 @@ func (m *matcher[T]) refuseNarrowed(left []*T, fresh []*pairing[T]) {
 	for _, p := range fresh {
 		next := p.next
 		a, b, ok := m.narrowing.names(next)
-		if !ok {
+		if !ok || *manifest.Owner(next) != owner {
 			continue
 		}
 		related, complete := index.Find(a, b, maxLeftOver)
+		remedy := fmt.Sprintf("apply all files of owner %s with --prune", owner)
+		if owner == "" {
+			related = slices.DeleteFunc(related, func(old *T) bool { return m.like(old) != m.like(next) })
+			remedy, complete = "delete it first", true
+		}
 		var stays string
 		switch i := slices.IndexFunc(related, func(old *T) bool { return m.narrowing.narrows(next, old) }); {
 		case i >= 0:
@@ -95,6 +105,6 @@ func (m *matcher[T]) refuseNarrowed(left []*T, fresh []*pairing[T]) {
 			continue
 		}
 		p.warnings = []effects.Warning{{Name: warning.SimilarStays, Refuses: true, Text: located("", fmt.Sprintf(
-			"%s. To remove it, apply all files of owner %s with --prune", stays, m.x.options.Owner))}}
+			"%s. To remove it, %s", stays, remedy))}}
 	}
 }

@@ -279,7 +279,7 @@ func (m *matcher[T]) leftOver() {
 			pruned, prunedLike[like] = append(pruned, r), append(prunedLike[like], r)
 		} else {
 			staysLike[like] = r
-			if owner != "" {
+			if owner == x.options.Owner {
 				left = append(left, r)
 			}
 		}
@@ -324,6 +324,9 @@ func (m *matcher[T]) like(r *T) string {
 // settle completes a pair, and reports whether it is a change that may be made.
 func (m *matcher[T]) settle(p *pairing[T]) bool {
 	x, noun := m.x, m.file().Noun
+	if m.deniesMore != nil && p.old != nil && p.next != nil && m.keepsDeny(p) {
+		return false
+	}
 	if p.next != nil && manifest.Expired(p.next, x.now) {
 		x.warnf(warning.Expired, p.place, p.accepts,
 			"this %s has expired, so it is treated as absent. Remove it from the file", noun)
@@ -366,4 +369,30 @@ func (m *matcher[T]) settle(p *pairing[T]) bool {
 		return true
 	}
 	return false
+}
+
+// keepsDeny protects a deny that was made by hand, which is one without an owner, and reports whether the pair is
+// skipped. Refusing the files instead would keep every allow open that they withdraw.
+func (m *matcher[T]) keepsDeny(p *pairing[T]) bool {
+	x, has := m.x, *manifest.Owner(p.old)
+	lifts, adds := m.deniesMore(x, p.old, p.next), m.deniesMore(x, p.next, p.old)
+	switch {
+	case x.options.IgnoreOwners: // these records are themselves edits by hand
+		if has != "" && adds {
+			x.faultf(p.place, "%s %s is managed by %s, which would lift this deny again. To create a deny that "+
+				"lasts, remove id, revision and managed_by from the record", m.file().Noun, m.key(p.old), has)
+		}
+		return has != "" && adds
+	case has != "" || !lifts:
+		return false
+	case adds, slices.Contains(slices.Concat(x.accepts, p.accepts), string(warning.DenyLifted)):
+		p.warnings = append(p.warnings, effects.Warning{Name: warning.DenyLifted, Refuses: true, Text: "this record " +
+			"replaces a deny that has no owner, and denies less in part. Repeat all that the stored deny covers"})
+		return false
+	}
+	x.warnf(warning.AllowOverridden, p.place, p.accepts, "this %s is skipped, because it would lift the deny %s, "+
+		"which has no owner. If the deny should go, delete it and apply again",
+		m.file().Noun, prose.Escape(m.key(p.old)))
+	x.unchanged++
+	return true
 }

@@ -51,13 +51,7 @@ func (s *Service) describeChange(ctx context.Context, r *effects.Report, old, ne
 	if next != nil {
 		r.Gain("%s of provider %s has the role %s", Whom(next), next.Provider, next.Power())
 	}
-	switch {
-	case old == nil || next == nil || old.Power().Includes(next.Power()):
-	case old.Scope != "" && next.Scope == "":
-		r.Refuse(warning.RoleRaised, "this change raises the role from %s to %s in the whole trust domain, because "+
-			"it names no scope. To keep the scope, add --scope %s (scope in a file)",
-			old.Power(), next.Power(), old.Scope)
-	default:
+	if old != nil && next != nil && !old.Power().Includes(next.Power()) {
 		r.Warn(warning.RoleRaised, "this change raises the role from %s to %s", old.Power(), next.Power())
 	}
 }

@@ -249,7 +249,7 @@ func TestSVIDKeepsItsScope(t *testing.T) {
 		w.MustLogIn(world.Claims{"groups": []string{"team"}}))}
 	for _, role := range []string{"operator", "operator@payroll", "operator@shop"} {
 		e.AdminRole, e.Revision = role, 0
-		w.OK(w.Admin(t).UpdateEntry(t.Context(), e))
+		w.OK(w.Admin(t).UpdateEntry(world.Accepting(t.Context(), "role-raised"), e))
 		w.Bind("team", role)
 		for _, conn := range admins {
 			w.WantDenied(servertest.ErrOf(adminv1.NewRolesClient(conn).WhoAmI(t.Context(), &adminv1.WhoAmIRequest{})))

@@ -283,7 +283,7 @@ func TestTeamCannotReplaceDeniedID(t *testing.T) {
 	_, err = admin.DeleteEntry(t.Context(), &adminv1.NameRequest{Name: e.Id})
 	w.WantDenied(err, "gain access")
 
-	w.OK(w.ApplyAs(w.Root, strings.Replace(denial, "deny", "allow", 1), &world.ApplyOptions{}))
+	w.OK(w.ApplyAs(w.Root, strings.Replace(denial, "deny", "allow", 1), &world.ApplyOptions{}, "deny-lifted"))
 	w.OK(admin.UpdateEntry(t.Context(), e))
 }
 

@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/store/txn"
 )
 
-// This file finds the secret policies and intentions that stop applying to pods when a change of an entry takes their
+// This file finds the policies and intentions that stop allowing pods when a change of an entry takes their
 // default ID. Policies apply to all IDs of a pod, but intentions only to the first, which its proxy presents. Policies
 // and intentions are read as they will be after the change, so files that also move the access to the new ID get no
 // warning.
@@ -55,17 +55,14 @@ func (a *affectedRecords) String() string {
 // defaultLoss collects what one change of an entry takes from pods.
 type defaultLoss struct {
 	*plan
-	// mayRefuse is unset for a change that only takes access away. That must not wait for a complete search either.
-	mayRefuse bool
-
 	ids     []identity.Pattern // the default IDs that are taken
 	entries []string           // the IDs of the entries that the pods have afterwards
 
-	allowPolicies, allowRules, liftedPolicies, liftedRules affectedRecords
+	allowPolicies, allowRules affectedRecords
 }
 
 // compareDefaultAccess warns if the replacement of old by e takes the default ID from pods, and they then lose access.
-// It refuses the change if they escape a deny. Either entry may be nil.
+// Either entry may be nil.
 func (p *plan) compareDefaultAccess(old, e *identity.Entry) {
 	onlySelectorsMatter := old != nil && e != nil && !old.Expired(p.now) && old.KeepDefault == e.KeepDefault &&
 		!p.endsExclusion(old, e)
@@ -82,10 +79,7 @@ func (p *plan) compareDefaultAccess(old, e *identity.Entry) {
 		affected = append(append(affected, old), p.narrower(old)...)
 	}
 
-	// Deleting an entry, or making it match fewer pods, must work in an emergency.
-	narrows := onlySelectorsMatter && identity.Subset(old.Selectors, e.Selectors) &&
-		old.ProcessesOnly() == e.ProcessesOnly()
-	loss := &defaultLoss{plan: p, mayRefuse: e != nil && !narrows}
+	loss := &defaultLoss{plan: p}
 	for _, x := range affected {
 		for _, d := range p.defaultEntries(x) {
 			pods := &defaultPods{plan: p, entry: d, known: map[identity.Pattern]podChange{}}
@@ -115,38 +109,16 @@ func (p *plan) defaultEntries(e *identity.Entry) []*identity.Entry {
 	return scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: clusters}.Entries(e)
 }
 
-// policiesOf returns the policies that share an ID with the pods' default ID.
-func (l *defaultLoss) policiesOf(pods *defaultPods) []*secret.Policy {
-	id := scope.PatternOf(pods.entry)
-	var related []*secret.Policy
-	if !l.onlyRefusals {
-		related, _ = l.policiesOverlapping(secret.Root, id)
-	}
-	if !l.mayRefuse {
-		return related
-	}
-
-	denies, complete := l.denyPolicies(id)
-	if !complete && pods.namedBy(id).losesID {
-		l.liftedPolicies.unsearched = true
-		l.note(pods, pods.namedBy(id))
-	}
-	return append(denies, slices.DeleteFunc(related, func(x *secret.Policy) bool { return x.Deny })...)
-}
-
 func (l *defaultLoss) comparePolicies(pods *defaultPods) {
-	for _, x := range l.policiesOf(pods) {
-		records := &l.allowPolicies
-		if x.Deny {
-			records = &l.liftedPolicies
-		}
-
-		change := pods.namedBy(x.ID)
-		if !change.losesID || records.full() || l.policyFollows(x, change.ids) {
+	related, _ := l.policiesOverlapping(secret.Root, scope.PatternOf(pods.entry))
+	for _, x := range related {
+		if x.Deny || l.allowPolicies.full() {
 			continue
 		}
-		records.add(x.Key(), l.seesPolicy(x))
-		l.note(pods, change)
+		if change := pods.namedBy(x.ID); change.losesID && !l.policyFollows(x, change.ids) {
+			l.allowPolicies.add(x.Key(), l.seesPolicy(x))
+			l.note(pods, change)
+		}
 	}
 }
 
@@ -177,48 +149,26 @@ func (p *plan) policyFollows(x *secret.Policy, ids []identity.Pattern) bool {
 func (l *defaultLoss) compareRules(pods *defaultPods) {
 	id := scope.PatternOf(pods.entry)
 
-	for _, r := range l.rulesBetween(pods, id, anybody) {
+	outgoing, _ := l.rulesOverlapping(id, anybody)
+	for _, r := range outgoing {
 		if change := pods.namedBy(r.From); change.presentsOther {
 			l.compareRule(pods, change, r, change.ids[0], r.To)
 		}
 	}
 
-	for _, r := range l.rulesBetween(pods, anybody, id) {
+	incoming, _ := l.rulesOverlapping(anybody, id)
+	for _, r := range incoming {
 		if change := pods.namedBy(r.To); change.presentsOther {
 			l.compareRule(pods, change, r, r.From, change.ids[0])
 		}
 	}
 }
 
-// rulesBetween returns the intentions that share a source and a destination with the patterns, one of which is the
-// pods' default ID.
-func (l *defaultLoss) rulesBetween(pods *defaultPods, from, to identity.Pattern) []*identity.Intention {
-	var related []*identity.Intention
-	if !l.onlyRefusals {
-		related, _ = l.rulesOverlapping(from, to)
-	}
-	if !l.mayRefuse {
-		return related
-	}
-
-	denies, complete := l.denyRules(from, to)
-	if id := scope.PatternOf(pods.entry); !complete && pods.namedBy(id).presentsOther {
-		l.liftedRules.unsearched = true
-		l.note(pods, pods.namedBy(id))
-	}
-	return append(denies,
-		slices.DeleteFunc(related, func(r *identity.Intention) bool { return r.Action == identity.Deny })...)
-}
-
-// compareRule notes an intention, unless its calls get the same decision under their new names.
+// compareRule notes an allow, unless its calls are also allowed under their new names.
 func (l *defaultLoss) compareRule(pods *defaultPods, change podChange, r *identity.Intention,
 	from, to identity.Pattern) {
-	records := &l.allowRules
-	if r.Action == identity.Deny {
-		records = &l.liftedRules
-	}
-	if !records.full() && !l.ruleFollows(r, from, to) {
-		records.add(ruleName(r), l.seesRule(r))
+	if r.Action == identity.Allow && !l.allowRules.full() && !l.ruleFollows(r, from, to) {
+		l.allowRules.add(ruleName(r), l.seesRule(r))
 		l.note(pods, change)
 	}
 }
@@ -233,28 +183,25 @@ func (l *defaultLoss) note(pods *defaultPods, change podChange) {
 // report gives every sentence the same remedy, because an entry has only one position for the default ID.
 func (l *defaultLoss) report() {
 	position := identity.DefaultLast
-	if l.allowRules.any() || l.liftedRules.any() {
+	if l.allowRules.any() {
 		position = identity.DefaultFirst
 	}
 
 	for _, found := range []struct {
-		records        *affectedRecords
-		format, action string
+		records *affectedRecords
+		format  string
 	}{
-		{&l.allowPolicies, "lose it, and with it the access that these secret policies give: %s", "allow"},
-		{&l.liftedPolicies, "lose it, so these secret policies no longer deny them access: %s", "deny"},
-		{&l.allowRules, "stop presenting it, so these intentions no longer allow calls from or to them: %s", "allow"},
-		{&l.liftedRules, "stop presenting it, so these intentions no longer deny calls from or to them: %s", "deny"},
+		{&l.allowPolicies, "lose it, and with it the access that these secret policies give: %s"},
+		{&l.allowRules, "stop presenting it, so these intentions no longer allow calls from or to them: %s"},
 	} {
 		if !found.records.any() {
 			continue
 		}
 		l.add(Warning{
 			Kind: Caution, Name: warning.DefaultIDLost, Concerns: l.entries,
-			Refuses: l.mayRefuse && found.action == "deny",
-			Text: sentence("matching pods with the default ID %s "+found.format+". Either %s the same for their new "+
-				"ID first, or keep the default ID by giving their entry --keep-default %s (keep_default in a file, "+
-				"keepDefaultID in a WorkloadIdentity)", Some(l.ids), found.records.String(), found.action, position),
+			Text: sentence("matching pods with the default ID %s "+found.format+". Either allow the same for their "+
+				"new ID first, or keep the default ID by giving their entry --keep-default %s (keep_default in a "+
+				"file, keepDefaultID in a WorkloadIdentity)", Some(l.ids), found.records.String(), position),
 		})
 	}
 }

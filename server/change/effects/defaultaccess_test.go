@@ -42,9 +42,9 @@ func defaultIDWarnings(reports []*Report) (found []Warning) {
 func TestTakingTheDefaultID(t *testing.T) {
 	const (
 		loses        = "access that these secret policies give: shop/ "
-		escapes      = "these secret policies no longer deny them access: shop/ "
+		escapes      = "would no longer apply to them: shop/ "
 		losesCalls   = "no longer allow calls from or to them: r."
-		escapesCalls = "no longer deny calls from or to them: r."
+		escapesCalls = "would no longer apply to them: r."
 		last, first  = "--keep-default last", "--keep-default first"
 	)
 	for _, row := range []struct {
@@ -53,7 +53,7 @@ func TestTakingTheDefaultID(t *testing.T) {
 	}{
 		{"a policy", readsAsPod, ownID, loses, last},
 		{"a policy for the namespace", "policy shop/ ns/shop/* allow read", ownID, loses, last},
-		{"a deny policy", "policy shop/ ns/shop/* deny read", ownID, escapes, last},
+		{"a deny policy", "policy shop/ ns/shop/* deny read", ownID, escapes, first},
 		{"calls from the pod", callsAsPod, ownID, losesCalls, first},
 		{"calls to the pod", "rule r allow lb ns/shop/sa/web", ownID, losesCalls, first},
 		{"a deny from the pod", "rule r deny ns/shop/* db", ownID, escapesCalls, first},
@@ -88,7 +88,7 @@ func TestTakingTheDefaultID(t *testing.T) {
 			"allow read", ownID, loses, last},
 		{"the new ID is denied too", "policy shop/ ns/* deny read; policy shop/ shop/* deny read", ownID, "", ""},
 		{"the new ID is allowed instead", "policy shop/ ns/* deny read; policy shop/ shop/* allow read",
-			ownID, escapes, last},
+			ownID, escapes, first},
 		{"the new ID may call", callsAsPod + "rule s allow shop/* db", ownID, "", ""},
 		{"the new ID may call another port", callsAsPod + "rule s allow shop/* db 80", ownID, losesCalls, first},
 		{"a template's ID may read", readsAsPod + "policy shop/ shop/web allow read",
@@ -125,7 +125,7 @@ func TestTakingTheDefaultID(t *testing.T) {
 				t.Fatalf("warnings = %+v, want one with %q", found, row.want)
 			}
 			for _, f := range found {
-				if !strings.Contains(f.Text, row.remedy) || f.Kind != Caution || !f.Blocks() {
+				if !strings.Contains(f.Text, row.remedy) || (f.Kind != Caution && !f.Refuses) || !f.Blocks() {
 					t.Errorf("warning = %+v, want a caution that stops --strict and suggests %s", f, row.remedy)
 				}
 			}

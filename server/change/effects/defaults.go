@@ -69,31 +69,7 @@ func (p *plan) defaultChanges(id string, of *identity.Entry) bool {
 		w.Concerns = append(w.Concerns, o.ID)
 	}
 	p.add(w)
-
-	// If the earlier entry stops matching, the change takes access away. defaultLoss judges the loss of a default ID.
-	wasStays := slices.ContainsFunc(after, func(o *identity.Entry) bool { return o.ID == was.ID })
-	if is.ID == id && wasStays && !keepsFirst(was) {
-		p.refuseOvertaking(was, is, of)
-	}
 	return true
-}
-
-// refuseOvertaking refuses to let the workloads of an entry present what is gives them instead of what was does, if
-// they would escape a deny intention. They keep their ID, so secret policies still apply.
-func (p *plan) refuseOvertaking(was, is, of *identity.Entry) {
-	presented := []*identity.Entry{{SPIFFEID: is.SPIFFEID, Selectors: of.Selectors}}
-	if keepsFirst(is) {
-		presented = p.defaultEntries(of)
-	}
-
-	for _, next := range presented {
-		escaped := p.escapedRules(&identity.Entry{SPIFFEID: was.SPIFFEID, Selectors: next.Selectors}, next)
-		if escaped.any() {
-			p.Refuse(warning.DefaultIdentity, "workloads would present %s in place of %s, so these intentions would "+
-				"no longer deny calls from or to them: %s. Deny the same for that ID first",
-				scope.PatternOf(next), was.SPIFFEID, escaped.String())
-		}
-	}
 }
 
 // narrower returns some of the entries that have e's selectors and more. No index of the store finds them, so only a
@@ -102,17 +78,9 @@ func (p *plan) narrower(e *identity.Entry) (found []*identity.Entry) {
 	if !p.whole || len(e.Selectors) == 0 {
 		return nil
 	}
-	if p.having == nil {
-		p.having = map[identity.Selector][]*identity.Entry{}
-		all, _ := p.view.Entries("", 0)
-		for _, o := range all {
-			for _, s := range o.Selectors {
-				p.having[s] = append(p.having[s], o)
-			}
-		}
-	}
-	rarest := p.having[slices.MinFunc(e.Selectors, func(a, b identity.Selector) int {
-		return len(p.having[a]) - len(p.having[b])
+	having := p.indexEntries().having
+	rarest := having[slices.MinFunc(e.Selectors, func(a, b identity.Selector) int {
+		return len(having[a]) - len(having[b])
 	})]
 	for _, o := range rarest[:min(len(rarest), maxCompared)] {
 		if len(found) < maxNarrower && len(o.Selectors) > len(e.Selectors) && view.Matches(e, o.Selectors) {

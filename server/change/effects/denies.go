@@ -1,15 +1,18 @@
 package effects
 
 import (
+	"fmt"
 	"math"
 	"slices"
 	"strconv"
+	"time"
 
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/calls/authn/scope"
+	"countersign.io/countersign/server/change/view"
+	"countersign.io/countersign/store/idindex"
 	"countersign.io/countersign/store/overlap"
 	"countersign.io/countersign/store/txn"
 )
@@ -81,51 +84,241 @@ func (p *plan) seesPolicy(x *secret.Policy) bool {
 	return p.scopes == nil || p.scopes.SeesPolicy(x.Prefix, string(x.ID))
 }
 
-// refuseEscape refuses to give the workloads of old the ID of next instead, if a deny would stop applying to them.
-// Only the selectors and IDs of the two entries count.
-func (p *plan) refuseEscape(name warning.Name, old, next *identity.Entry) {
-	if escaped := p.escapedDenies(old, next); escaped.any() {
-		p.Refuse(name, "workloads would get %s in place of %s, so these deny intentions and policies would no longer "+
-			"apply to them: %s. Deny the same for the new ID first", next.SPIFFEID, old.SPIFFEID, escaped.String())
+// refuseEscapes refuses a change of an entry or of a default ID by which workloads would escape a deny.
+//
+// A change that gives them another ID, or puts another first, must bring the deny along. Otherwise the next allow would
+// open what its author believes to be denied. A change that only takes an ID away must work in an emergency, so it is
+// refused only if an ID that remains, or the default ID, is then allowed what was denied.
+func (p *plan) refuseEscapes(c view.Change) {
+	_, _, ofCluster := view.As[identity.KubeCluster](c)
+	shifts, complete := p.shiftsOf(c)
+	if !complete {
+		p.Refuse(warning.IDChanged, "workloads may escape a deny, because more than %d other entries may match them, "+
+			"which are too many to compare", maxCompared)
+	}
+
+	// One refusal of each name says enough, and accepting it covers the others.
+	found := map[warning.Name]bool{}
+	for _, s := range shifts {
+		for i, had := range s.before {
+			name, remedy := warning.IDChanged, "Deny the same for that ID first"
+			switch takes := p.onlyTakesFrom(s); {
+			case takes:
+				remedy += ". To cut the workloads off at once, use \"countersign revocation create --block\""
+			case ofCluster, s.has(s.after, had) && !had.IsDefault():
+				name = warning.DefaultIdentity
+			case had.IsDefault():
+				name = warning.DefaultIDLost
+				remedy += ", or keep the default ID by giving their entry --keep-default first (keep_default in a " +
+					"file, keepDefaultID in a WorkloadIdentity)"
+			}
+			if found[name] {
+				continue
+			}
+
+			var escaped affectedRecords
+			if !s.has(s.after, had) {
+				p.findEscapedPolicies(s, had, &escaped)
+			}
+			if i == 0 && s.presentsOther() {
+				p.findEscapedRules(s, &escaped)
+			}
+			if escaped.any() {
+				found[name] = true
+				p.refuseEscape(name, s, had, escaped.String()+". "+remedy)
+			}
+		}
 	}
 }
 
-// escapedDenies is escapedRules for intentions and secret policies.
-func (p *plan) escapedDenies(old, next *identity.Entry) affectedRecords {
-	escaped := p.escapedRules(old, next)
-	policies, complete := p.denyPolicies(scope.PatternOf(old))
-	for _, x := range policies {
-		if to, ok := renamed(x.ID, old, next); ok && !escaped.full() && !p.policyFollows(x, []identity.Pattern{to}) {
+func (p *plan) refuseEscape(name warning.Name, s shift, had *identity.Entry, deniesAndRemedy string) {
+	show := func(e *identity.Entry) string {
+		id := string(s.idOf(e))
+		if !p.maySee(id) {
+			id = "outside your scope"
+		}
+		if e.IsDefault() {
+			return "the default ID " + id
+		}
+		return "the ID " + id
+	}
+	w := Warning{Kind: Widens, Name: name, Refuses: true, Text: sentence("workloads would use %s in place of %s, so "+
+		"these deny intentions and policies would no longer apply to them: %s",
+		show(s.after[0]), show(had), deniesAndRemedy)}
+	for _, e := range s.after {
+		w.Concerns = append(w.Concerns, e.ID)
+	}
+	p.add(w)
+}
+
+// onlyTakesFrom reports whether the view's changes give the workloads of a shift nothing, or they may not even exist.
+func (p *plan) onlyTakesFrom(s shift) bool {
+	return s.guessed || !slices.ContainsFunc(s.after, func(e *identity.Entry) bool {
+		if e.IsDefault() {
+			k, _ := p.view.Before.KubeCluster(identity.KubeClusterOf(s.sel))
+			return k != nil && p.defaultEntry(k).SPIFFEID != e.SPIFFEID
+		}
+		return !slices.ContainsFunc(s.before, func(old *identity.Entry) bool {
+			return old.SPIFFEID == e.SPIFFEID && old.KeepDefault == e.KeepDefault
+		})
+	})
+}
+
+// findEscapedPolicies adds the deny policies that stop applying because the workloads lose the ID of an entry.
+func (p *plan) findEscapedPolicies(s shift, had *identity.Entry, escaped *affectedRecords) {
+	// Each search narrows the workloads down, and other entries may match those that are left.
+	escapes := func(s shift, deny *secret.Policy) bool {
+		var ids []identity.Pattern
+		for _, e := range s.after {
+			ids = append(ids, s.idOf(e))
+		}
+		return s.has(s.before, had) && !s.has(s.after, had) && !p.policyFollows(deny, ids)
+	}
+	gains := func(s shift, deny *secret.Policy) bool {
+		return slices.ContainsFunc(s.after, func(e *identity.Entry) bool {
+			related, complete := p.policiesOverlapping(deny.Prefix, s.idOf(e))
+			return !complete || slices.ContainsFunc(related, func(allow *secret.Policy) bool {
+				held := p.heldBack(deny, allow)
+				if held == nil {
+					return false
+				}
+				allowed, ok := p.within(s, e, allow.ID)
+				return ok && allowed.has(allowed.after, e) && escapes(allowed, held)
+			})
+		})
+	}
+
+	denies, complete := p.denyPolicies(s.idOf(had))
+	escaped.unsearched = escaped.unsearched || !complete
+	for _, x := range denies {
+		if escaped.full() {
+			return
+		}
+		named, ok := p.within(s, had, x.ID)
+		if ok && escapes(named, x) && (!p.onlyTakesFrom(named) || gains(named, x)) {
 			escaped.add(x.Key(), p.seesPolicy(x))
 		}
 	}
-	escaped.unsearched = escaped.unsearched || !complete
-	return escaped
 }
 
-// escapedRules returns the deny intentions that stop applying if the workloads of old present the ID of next instead.
-func (p *plan) escapedRules(old, next *identity.Entry) (escaped affectedRecords) {
-	id := scope.PatternOf(old)
+// heldBack returns the part of a deny policy that another policy would allow without it, or nil.
+func (p *plan) heldBack(deny, allow *secret.Policy) *secret.Policy {
+	held := *deny
+	held.Can = without(deny.Can, without(deny.Can, allowed(allow)))
+	if secret.Covers(deny.Prefix, allow.Prefix) {
+		held.Prefix = allow.Prefix
+	}
+	if len(held.Can) == 0 || !spans(allow, held.Prefix, allow.ID) || (!allow.Guarded && p.staysGuarded(held.Prefix)) {
+		return nil
+	}
+	return &held
+}
+
+// findEscapedRules adds the deny intentions that stop applying because the workloads present another ID.
+func (p *plan) findEscapedRules(s shift, escaped *affectedRecords) {
+	id := s.idOf(s.before[0])
 	outgoing, allOutgoing := p.denyRules(id, anybody)
-	for _, r := range outgoing {
-		if from, ok := renamed(r.From, old, next); ok && !escaped.full() && !p.ruleFollows(r, from, r.To) {
-			escaped.add(ruleName(r), p.seesRule(r))
-		}
-	}
 	incoming, allIncoming := p.denyRules(anybody, id)
-	for _, r := range incoming {
-		if to, ok := renamed(r.To, old, next); ok && !escaped.full() && !p.ruleFollows(r, r.From, to) {
-			escaped.add(ruleName(r), p.seesRule(r))
+	escaped.unsearched = escaped.unsearched || !allOutgoing || !allIncoming
+
+	for i, r := range slices.Concat(outgoing, incoming) {
+		if escaped.full() || r.Expired(s.at) {
+			continue
+		}
+		own, other := r.From, r.To
+		if i >= len(outgoing) {
+			own, other = r.To, r.From
+		}
+		ours, ok := p.presentedIn(s, own)
+		if !ok {
+			continue
+		}
+		// The other end of a call may get another ID by the same changes.
+		for _, theirs := range append(p.presentedBy(other, s.at), callEnd{id: other}) {
+			from, to := ours, theirs
+			if i >= len(outgoing) {
+				from, to = theirs, ours
+			}
+			if !p.ruleFollows(r, from.id, to.id) && (!p.onlyTakesFrom(*ours.shift) || p.gainsCalls(r, from, to, s.at)) {
+				escaped.add(ruleName(r), p.seesRule(r))
+				break
+			}
 		}
 	}
-	escaped.unsearched = !allOutgoing || !allIncoming
-	return escaped
 }
 
-// renamed returns the IDs that next gives to those workloads of old which a deny names, or false if it names none.
-func renamed(denied identity.Pattern, old, next *identity.Entry) (identity.Pattern, bool) {
-	if !identity.MayGive(old.SPIFFEID, old.Selectors, denied) {
-		return "", false
+// callEnd has the IDs that one end of a call presents after the changes. shift is nil if they are as before.
+type callEnd struct {
+	id    identity.Pattern
+	shift *shift
+}
+
+// presentedIn returns those workloads of a shift that have presented an ID of the pattern, and now present another.
+func (p *plan) presentedIn(s shift, ids identity.Pattern) (callEnd, bool) {
+	named, ok := p.within(s, s.before[0], ids)
+	if !ok || !named.presentsOther() || !named.has(named.before[:1], s.before[0]) {
+		return callEnd{}, false
 	}
-	return idFor(next, selectorsFor(old, denied)), true
+	return callEnd{named.idOf(named.after[0]), &named}, true
+}
+
+// presentedBy is presentedIn for the shifts of all the view's changes.
+func (p *plan) presentedBy(ids identity.Pattern, at time.Time) (all []callEnd) {
+	if p.presenting == nil {
+		p.presenting = new(idindex.Index[shift])
+		for i, c := range p.view.Changes {
+			shifts, _ := p.shiftsOf(c) // each change is refused by itself if it has too many
+			for j, s := range shifts {
+				p.presenting.Add(idindex.OfTemplate(s.before[0].SPIFFEID, s.sel), fmt.Sprint(i, j), s)
+			}
+		}
+	}
+	if ids == p.everybody() {
+		return nil
+	}
+
+	seen := map[identity.Pattern]bool{}
+	for s := range p.presenting.Overlapping(idindex.OfPattern(ids)) {
+		if at.After(s.at) {
+			s.at = at
+		}
+		if end, ok := p.presentedIn(s, ids); ok && !seen[end.id] && !ids.Matches(string(end.id)) {
+			all, seen[end.id] = append(all, end), true
+		}
+	}
+	return all
+}
+
+// gainsCalls reports whether an allow covers some of a deny's calls between their new ends, and no deny does.
+func (p *plan) gainsCalls(deny *identity.Intention, from, to callEnd, at time.Time) bool {
+	// An allow may be for only some of the workloads, which other entries may match.
+	reaches := func(end callEnd, ids identity.Pattern) bool {
+		if end.shift == nil {
+			return true
+		}
+		allowed, ok := p.within(*end.shift, end.shift.after[0], ids)
+		return ok && allowed.presentsOther() && allowed.has(allowed.after[:1], end.shift.after[0]) &&
+			allowed.has(allowed.before[:1], end.shift.before[0])
+	}
+
+	moved := *deny
+	moved.From, moved.To = from.id, to.id
+	related, complete := p.rulesOverlapping(from.id, to.id)
+	return !complete || slices.ContainsFunc(related, func(allow *identity.Intention) bool {
+		if allow.Action != identity.Allow || allow.Expired(at) || !meets(&moved, allow) {
+			return false
+		}
+		held := intersection(&moved, allow)
+		source, destination := held.From, held.To
+		held.From, held.To = deny.From, deny.To
+		return !p.ruleFollows(held, source, destination) && reaches(from, allow.From) && reaches(to, allow.To)
+	})
+}
+
+// examineWithdrawn tells a controller, which previews such an entry, that pods with these IDs need one. It keeps the
+// default ID from those that have no entry yet.
+func (p *plan) examineWithdrawn(e *identity.Entry) {
+	if isWithdrawn(e) && p.isDenied(e) {
+		p.Warn(warning.IDChanged, "a deny names IDs of this withdrawn entry, and would not apply to a default ID")
+	}
 }

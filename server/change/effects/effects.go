@@ -134,7 +134,6 @@ type plan struct {
 	dryRun bool // of a single change
 
 	call         func() context.Context // returns that of the call; nil in a check, which deletes nothing
-	onlyRefusals bool                   // warnings that refuse nothing need not be looked for
 	searchedLeft time.Duration          // how much of leftSearchTime is used up
 
 	definers *definers // nil: they are not judged
@@ -142,19 +141,19 @@ type plan struct {
 	surplusNamed map[string]bool // the entries that a check has named for one too many; nil: it is not a check
 
 	// These are caches.
-	slips     map[identity.Pattern]string             // of misplacedStar
-	having    map[identity.Selector][]*identity.Entry // of narrower
-	matchedBy []identity.Selector                     // the last search for entries
-	matched   []*identity.Entry                       // and its result
-	teams     *teams                                  // of judgeStranding
-	kubeNames []string                                // of kubeClusterNames
-	sources   *idindex.Index[string]                  // of otherSources
+	slips     map[identity.Pattern]string // of misplacedStar
+	matchedBy []identity.Selector         // the last search for entries
+	matched   []*identity.Entry           // and its result
+	teams     *teams                      // of judgeStranding
+	kubeNames []string                    // of kubeClusterNames
+	sources   *idindex.Index[string]      // of otherSources
 
 	federating map[string]*idindex.Index[*identity.Entry] // of federatingWith, by trust domain
 
 	guards          *secret.Policies                    // of staysGuarded
 	shared          *sharedEntries                      // of findSharedEntries
-	leaving         *leaving                            // of leavingEntries
+	entries         *entryIndex                         // of indexEntries
+	presenting      *idindex.Index[shift]               // of presentedBy
 	denyingRules    *overlap.Index[*identity.Intention] // of denyRules
 	denyingPolicies *overlap.Index[*secret.Policy]      // of denyPolicies
 }
@@ -182,6 +181,8 @@ func (p *plan) judge(c view.Change) Report {
 	} else if old != nil {
 		p.evictAgent(old)
 	}
+	p.refuseDroppedLimits(c)
+	p.refuseEscapes(c)
 	p.judgeStranding(c)
 	p.judgeDefiners(c)
 	return p.Report

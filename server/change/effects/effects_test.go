@@ -49,7 +49,7 @@ func TestEntryChanges(t *testing.T) {
 		{alice, "entry f alice agent:id:@join/b,unix:uid:7 reader", "workloads of entry e lose"},
 		{alice, "entry f ali agent:id:@join/b,unix:uid:7 downstream", ""},
 		{alice + " downstream", "entry f alice agent:id:@join/b,unix:uid:7 downstream", ""},
-		{web + " 1h", web, "was set to expire"},
+		{web + " 1h", web, "never expires"},
 		{web, web + " 1h", ""},
 		{web + " a.example", web + " b.example", "lose the DNS names a.example"},
 		{web + " a.example", web + " a.example b.example", ""},

@@ -35,7 +35,6 @@ func (p *plan) changeEntry(old, e *identity.Entry) {
 	if e != nil && e.Powerful() && !e.Expired(p.now) {
 		p.reserveID(e)
 	}
-	p.judgeNewID(old, e)
 	p.compareDefaults(old, e)
 	p.compareDefaultAccess(old, e)
 	Examine(&p.Report, old, e, p.examineEntry)
@@ -45,6 +44,7 @@ func (p *plan) changeEntry(old, e *identity.Entry) {
 	}
 	if e != nil {
 		p.examineLifetimes(e)
+		p.examineWithdrawn(e)
 	}
 }
 
@@ -176,11 +176,7 @@ func (p *plan) updateEntry(old, e *identity.Entry) {
 		p.warn(Widens, warning.GivesAuthority,
 			"this entry now lets its workloads request a downstream CA certificate")
 	}
-	switch dropsExpiry := !old.ExpiresAt.IsZero() && e.ExpiresAt.IsZero(); {
-	case dropsExpiry && !old.Expired(p.now) && p.replacesUnseen(e.Revision, e.ManagedBy):
-		p.Refuse(warning.ExpiryExtended, "this entry was set to expire at %s, and would now never expire. To keep "+
-			"the expiry, set expires_at", date(old.ExpiresAt))
-	case dropsExpiry || old.Expired(p.now):
+	if (!old.ExpiresAt.IsZero() && e.ExpiresAt.IsZero()) || old.Expired(p.now) {
 		p.warn(Widens, warning.ExpiryExtended, "this entry was set to expire at %s, and now issues its ID for longer",
 			date(old.ExpiresAt))
 	}
@@ -297,6 +293,11 @@ func subjectOf(s identity.Selector) string {
 
 // notImplied returns the selectors of want that a workload with all of have may lack.
 func (p *plan) notImplied(want, have []identity.Selector) []identity.Selector {
+	return without(want, p.implied(have))
+}
+
+// implied returns the selectors that every workload with these has.
+func (p *plan) implied(have []identity.Selector) []identity.Selector {
 	implied := slices.Clone(have)
 	for _, s := range have {
 		switch s.Name() {
@@ -308,7 +309,7 @@ func (p *plan) notImplied(want, have []identity.Selector) []identity.Selector {
 			}
 		}
 	}
-	return without(want, implied)
+	return implied
 }
 
 // followsAgent reports whether the only change is from an agent that is gone to another one. That is the usual step

@@ -26,8 +26,6 @@ func (p *plan) changeKubeCluster(old, k *identity.KubeCluster) {
 	p.compareScopeDefaults(old, k)
 	if old == nil {
 		p.refuseSharedEntries(k)
-	} else {
-		p.compareDefaultID(old, k)
 	}
 	Examine(&p.Report, old, k, p.examineLabelEntries)
 	Examine(&p.Report, old, k, p.examineIssuers)
@@ -51,16 +49,6 @@ func (p *plan) examineCrossing(e *identity.Entry) {
 			"limit it to one cluster, add the selector k8s:cluster:NAME, or agent:kube-cluster:NAME for the "+
 			"processes of its nodes", e.SPIFFEID, Some(p.clustersOpenTo(e)))
 	}
-}
-
-// compareDefaultID refuses a new default ID by which the cluster's pods would escape a deny.
-func (p *plan) compareDefaultID(old, k *identity.KubeCluster) {
-	if old.DefaultID == "" || k.DefaultID == "" || old.DefaultID == k.DefaultID {
-		return
-	}
-	pods, td := []identity.Selector{identity.Selector("k8s:cluster:" + k.Name)}, p.cfg.TrustDomain.IDString()
-	p.refuseEscape(warning.DefaultIdentity, &identity.Entry{SPIFFEID: td + old.DefaultID, Selectors: pods},
-		&identity.Entry{SPIFFEID: td + k.DefaultID, Selectors: pods})
 }
 
 // reportCrossing lists the stored entries for which crossesClusters holds. They may be intended and stay for good, so

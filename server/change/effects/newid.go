@@ -3,60 +3,222 @@ package effects
 import (
 	"slices"
 	"strings"
+	"time"
 
-	"countersign.io/countersign/api"
-	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/calls/authn/scope"
+	"countersign.io/countersign/server/change/defaultid"
 	"countersign.io/countersign/server/change/view"
 )
 
-// This file refuses to give workloads one ID in place of another, if a deny would stop applying to them.
+// This file finds the workloads whose IDs a change of an entry or of a default ID alters. Members do not know all
+// workloads, so a list of selectors stands for those that have no others that matter.
 
-// judgeNewID judges the replacement of old by e. Either may be nil.
-//
-// Files identify an entry by its ID and selectors, so editing either creates one entry and prunes another, and nothing
-// says which two belong together. So e is compared with every entry that leaves and may have a workload in common
-// with it.
-func (p *plan) judgeNewID(old, e *identity.Entry) {
-	if e == nil {
-		return
-	}
-	if old != nil && old.SPIFFEID != e.SPIFFEID && !old.Expired(p.now) {
-		p.refuseEscape(warning.IDChanged, old, e)
-	}
-	if !p.whole || e.Expired(p.now) || (old != nil && givesTheSame(old, e)) {
-		return
-	}
+// shift is what the view's changes do to the IDs of some workloads, at one time.
+type shift struct {
+	sel []identity.Selector
+	at  time.Time
+	// The first entry of each list gives the ID that a proxy presents.
+	before, after []*identity.Entry
+	// revived is a withdrawn entry that becomes another one. Its ID then stands for all that the workloads had.
+	revived *identity.Entry
+	// guessed says that the workloads exist only if an unchanged entry has some in common with the changed one.
+	guessed bool
+}
 
-	for _, o := range p.leavingEntries().near(e) {
-		both, ok := commonWorkloads(o, e)
-		if !ok || o.ID == e.ID || p.gives(p.view.Before.MatchUpTo(both, maxMatched), e) {
-			continue
+func (s shift) idOf(e *identity.Entry) identity.Pattern { return idFor(e, s.sel) }
+
+// has reports whether one of the entries gives the same IDs as e.
+func (s shift) has(entries []*identity.Entry, e *identity.Entry) bool {
+	return slices.ContainsFunc(entries, func(o *identity.Entry) bool {
+		return o.SPIFFEID == e.SPIFFEID || (s.idOf(o) == s.idOf(e) && !strings.HasSuffix(string(s.idOf(e)), "*"))
+	})
+}
+
+// matters reports whether the workloads lose an ID or present another, and still have one afterwards.
+func (s shift) matters() bool {
+	if len(s.before) == 0 || len(s.after) == 0 {
+		return false
+	}
+	lost := func(e *identity.Entry) bool { return !s.has(s.after, e) }
+	return s.presentsOther() || slices.ContainsFunc(s.before, lost)
+}
+
+func (s shift) presentsOther() bool { return !s.has(s.after[:1], s.before[0]) }
+
+// shiftsOf returns the shifts that one of the view's changes may cause. complete is false if there are too many.
+func (p *plan) shiftsOf(c view.Change) (all []shift, complete bool) {
+	complete = true
+	add := func(s shift) {
+		for _, s.sel = range p.inClusters(s.sel) {
+			all = append(all, p.overTime(s)...)
 		}
-		if p.gives(p.view.MatchUpTo(both, maxMatched), o) {
-			continue
-		}
-
-		// The two entries may have nothing to do with each other, and copying the denies would then lock e out.
-		if escaped := p.escapedDenies(&identity.Entry{SPIFFEID: o.SPIFFEID, Selectors: both}, e); escaped.any() {
-			p.Refuse(warning.IDChanged, "workloads with %s would get %s in place of %s, so these deny intentions and "+
-				"policies would no longer apply to them: %s. If there are such workloads, deny the same for the new "+
-				"ID first. Otherwise, apply the files without this entry first",
-				api.SelectorsToWire(both), e.SPIFFEID, o.SPIFFEID, escaped.String())
+	}
+	// A workload may also match any other entry, whose ID it keeps or comes to present.
+	addAround := func(e *identity.Entry, anyEntry, overtakes bool) {
+		if add(shift{sel: withoutWithdrawn(e.Selectors)}); !anyEntry && !overtakes {
 			return
 		}
+		compared := 0
+		for _, o := range p.entriesNear(e) {
+			both, ok := commonWorkloads(e, o)
+			if !ok || len(both) == len(e.Selectors) || (!anyEntry && !p.isDenied(o)) {
+				continue
+			}
+			if compared++; compared > maxCompared {
+				complete = false
+				return
+			}
+			add(shift{sel: both, guessed: !p.view.EntryChanged(o)})
+		}
 	}
+
+	if old, k, _ := view.As[identity.KubeCluster](c); old != nil && k != nil && old.DefaultID != k.DefaultID {
+		pods := &identity.Entry{Selectors: []identity.Selector{identity.Selector("k8s:cluster:" + k.Name)}}
+		add(shift{sel: pods.Selectors})
+		for _, e := range p.entriesNear(pods) {
+			if both, ok := commonWorkloads(e, pods); ok && e.KeepDefault != "" {
+				addAround(&identity.Entry{Selectors: both}, p.isDenied(p.defaultEntry(old)), keepsFirst(e))
+			}
+		}
+	}
+
+	old, e, _ := view.As[identity.Entry](c)
+	if old != nil && e != nil && givesTheSame(old, e) {
+		return nil, true
+	}
+	if old != nil {
+		isDenied := p.isDenied(old) || (old.KeepDefault != "" && slices.ContainsFunc(p.defaultEntries(old), p.isDenied))
+		addAround(old, isDenied && !isWithdrawn(old), false)
+	}
+	if e != nil && !isWithdrawn(e) {
+		if old != nil && isWithdrawn(old) {
+			add(shift{sel: e.Selectors, revived: old})
+		}
+		// A new entry is the youngest, and an update keeps its rank.
+		overtakes := keepsFirst(e) || (old != nil && !onlyTakes(old, e))
+		denies, _ := p.denyRules(anybody, anybody)
+		addAround(e, false, overtakes && len(denies) > 0)
+	} else if e != nil && e.KeepDefault != "" {
+		add(shift{sel: withoutWithdrawn(e.Selectors)})
+	}
+	return all, complete
 }
 
-func givesTheSame(a, b *identity.Entry) bool {
-	return a.SPIFFEID == b.SPIFFEID && slices.Equal(a.Selectors, b.Selectors)
+func givesTheSame(a, b *identity.Entry) bool { return onlyTakes(a, b) && onlyTakes(b, a) }
+
+// onlyTakes reports whether e gives the IDs of old to no further workloads, and for no longer.
+func onlyTakes(old, e *identity.Entry) bool {
+	return old.SPIFFEID == e.SPIFFEID && old.KeepDefault == e.KeepDefault && !endsBefore(old.ExpiresAt, e.ExpiresAt) &&
+		identity.Subset(old.Selectors, e.Selectors) && old.ProcessesOnly() == e.ProcessesOnly()
 }
 
-// gives reports whether one of the entries gives the ID of e to the same kind of workload.
-func (p *plan) gives(entries []*identity.Entry, e *identity.Entry) bool {
-	return slices.ContainsFunc(entries, func(o *identity.Entry) bool {
-		return o.SPIFFEID == e.SPIFFEID && !o.Expired(p.now) && !(o.ProcessesOnly() && namesPods(e))
-	})
+func isWithdrawn(e *identity.Entry) bool { return slices.Contains(e.Selectors, identity.Withdrawn) }
+
+func withoutWithdrawn(sel []identity.Selector) []identity.Selector {
+	return without(sel, []identity.Selector{identity.Withdrawn})
+}
+
+// inClusters divides the workloads with some selectors by the Kubernetes clusters that give them a default ID.
+func (p *plan) inClusters(sel []identity.Selector) (all [][]identity.Selector) {
+	sel = identity.SortSelectors(p.implied(sel))
+	for _, d := range p.defaultEntries(&identity.Entry{Selectors: sel}) {
+		all = append(all, d.Selectors)
+	}
+	inOthers := identity.KubeClusterOf(sel) == "" && len(all) < len(p.kubeClusterNames())
+	if len(all) == 0 || inOthers {
+		all = append(all, sel)
+	}
+	return all
+}
+
+// overTime returns the shifts of some workloads that matter: now, and whenever one of their entries expires.
+func (p *plan) overTime(s shift) (all []shift) {
+	times := []time.Time{p.now}
+	for _, e := range slices.Concat(p.view.Before.MatchUpTo(s.sel, maxMatched), p.view.MatchUpTo(s.sel, maxMatched)) {
+		if e.ExpiresAt.After(p.now) && !slices.ContainsFunc(times, e.ExpiresAt.Equal) {
+			times = append(times, e.ExpiresAt)
+		}
+	}
+	for _, s.at = range times {
+		if s = p.resolve(s); s.matters() {
+			all = append(all, s)
+		}
+	}
+	return all
+}
+
+// resolve sets the entries of a shift.
+func (p *plan) resolve(s shift) shift {
+	var withheld []*identity.Entry
+	s.before, withheld = p.entriesOf(p.view.Before, s)
+	s.after, _ = p.entriesOf(p.view, s)
+	switch {
+	case s.revived != nil:
+		s.before = []*identity.Entry{s.revived}
+	case len(s.before) == 0 && len(s.after) == 1 && s.after[0].IsDefault():
+		s.before = withheld // the denies for their IDs are why they kept the default ID from these pods
+	}
+	return s
+}
+
+// entrySource is the state before or after the changes.
+type entrySource interface {
+	MatchUpTo(sel []identity.Selector, limit int) []*identity.Entry
+	KubeCluster(name string) (*identity.KubeCluster, bool)
+}
+
+// entriesOf returns the entries that issuance would use. If it has none, withheld has the withdrawn entries that keep
+// the default ID from the workloads.
+func (p *plan) entriesOf(state entrySource, s shift) (live, withheld []*identity.Entry) {
+	ofPods, keepsDefault := namesPods(&identity.Entry{Selectors: s.sel}), false
+	sel := identity.SortSelectors(append(slices.Clone(s.sel), identity.Withdrawn))
+	for _, e := range state.MatchUpTo(sel, maxMatched) {
+		switch {
+		case e.Expired(s.at), ofPods && (&identity.Entry{Selectors: withoutWithdrawn(e.Selectors)}).ProcessesOnly():
+		case isWithdrawn(e):
+			withheld, keepsDefault = append(withheld, e), keepsDefault || e.KeepDefault != ""
+		default:
+			live = append(live, e)
+		}
+	}
+	if len(live) == 0 && len(withheld) > 0 && !keepsDefault {
+		return nil, withheld
+	}
+
+	return defaultid.Add(live, func() *identity.Entry {
+		if k, ok := state.KubeCluster(identity.KubeClusterOf(s.sel)); ok && k.DefaultID != "" {
+			return p.defaultEntry(k)
+		}
+		return nil
+	}), nil
+}
+
+func (p *plan) defaultEntry(k *identity.KubeCluster) *identity.Entry {
+	return &identity.Entry{ID: identity.DefaultEntryID(k.Name), SPIFFEID: p.cfg.TrustDomain.IDString() + k.DefaultID}
+}
+
+// within returns the shift of those workloads to which an entry gives an ID of the pattern, if that matters.
+func (p *plan) within(s shift, e *identity.Entry, ids identity.Pattern) (shift, bool) {
+	if !identity.MayGive(e.SPIFFEID, s.sel, ids) {
+		return s, false
+	}
+	s.sel = selectorsFor(&identity.Entry{SPIFFEID: e.SPIFFEID, Selectors: s.sel}, ids)
+	s = p.resolve(s)
+	return s, s.matters()
+}
+
+// isDenied reports whether a deny may apply to the IDs of an entry, but not to all others.
+func (p *plan) isDenied(e *identity.Entry) bool {
+	id, all := scope.PatternOf(e), p.everybody()
+	policies, allPolicies := p.denyPolicies(id)
+	from, allFrom := p.denyRules(id, anybody)
+	to, allTo := p.denyRules(anybody, id)
+	return !allPolicies || !allFrom || !allTo ||
+		slices.ContainsFunc(policies, func(x *secret.Policy) bool { return x.ID != all }) ||
+		slices.ContainsFunc(from, func(r *identity.Intention) bool { return r.From != all }) ||
+		slices.ContainsFunc(to, func(r *identity.Intention) bool { return r.To != all })
 }
 
 // commonWorkloads returns the selectors of the workloads that match both entries, or false if there can be none.
@@ -88,43 +250,40 @@ func slotOrClaim(s identity.Selector) string {
 	return slot(s)
 }
 
-// leaving holds the stored entries that the view deletes or moves, and whose IDs are named by a deny.
-type leaving struct {
+// entryIndex holds the entries that there will be, and the earlier versions of those that the view changes.
+type entryIndex struct {
 	all     []*identity.Entry
 	having  map[identity.Selector][]*identity.Entry
 	lacking map[string][]*identity.Entry // by slot, filled on first use
 }
 
-func (p *plan) leavingEntries() *leaving {
-	if p.leaving != nil {
-		return p.leaving
+func (p *plan) indexEntries() *entryIndex {
+	if p.entries != nil {
+		return p.entries
 	}
 
-	l := &leaving{having: map[identity.Selector][]*identity.Entry{}, lacking: map[string][]*identity.Entry{}}
+	x := &entryIndex{having: map[identity.Selector][]*identity.Entry{}, lacking: map[string][]*identity.Entry{}}
+	after, _ := p.view.Entries("", 0)
+	x.all = slices.Clone(after)
 	for _, c := range p.view.Changes {
-		old, next, _ := view.As[identity.Entry](c)
-		if old == nil || old.Expired(p.now) || (next != nil && givesTheSame(old, next)) || !p.isSingledOut(old) {
-			continue
-		}
-		l.all = append(l.all, old)
-		for _, s := range old.Selectors {
-			l.having[s] = append(l.having[s], old)
+		if old, _, _ := view.As[identity.Entry](c); old != nil {
+			x.all = append(x.all, old)
 		}
 	}
-	p.leaving = l
-	return l
+	x.all = slices.DeleteFunc(x.all, func(e *identity.Entry) bool { return e.Expired(p.now) || isWithdrawn(e) })
+	for _, e := range x.all {
+		for _, s := range e.Selectors {
+			x.having[s] = append(x.having[s], e)
+		}
+	}
+	p.entries = x
+	return x
 }
 
-// isSingledOut reports whether a deny may apply to the IDs of an entry, but not to all others.
-func (p *plan) isSingledOut(e *identity.Entry) bool {
-	unrelated := &identity.Entry{SPIFFEID: p.cfg.TrustDomain.IDString() + "/countersign/unrelated"} // a reserved path
-	escaped := p.escapedDenies(e, unrelated)
-	return escaped.any()
-}
-
-// near returns the entries that may have a workload in common with e, and some others. Files can replace thousands of
-// entries, so it leaves out those that e's most telling selector rules out.
-func (l *leaving) near(e *identity.Entry) []*identity.Entry {
+// entriesNear returns the entries that may have a workload in common with e, and some others. Files can replace
+// thousands of entries, so it leaves out those that e's most telling selector rules out.
+func (p *plan) entriesNear(e *identity.Entry) []*identity.Entry {
+	l := p.indexEntries()
 	same, open := l.all, []*identity.Entry(nil)
 	for _, s := range e.Selectors {
 		one := slotOrClaim(s)

@@ -27,7 +27,7 @@ func (p *plan) changePolicy(stored, n *secret.Policy) {
 	switch {
 	case old.ManagedBy == "":
 	case n != nil && n.Deny && n.ManagedBy == "":
-		p.warn(Caution, warning.Managed, "this policy is no longer managed by %s, whose next apply is refused if it "+
+		p.warn(Caution, warning.Managed, "this policy is no longer managed by %s, whose applies skip it while they "+
 			"would lift this deny. Add the deny to that owner's file", old.ManagedBy)
 	case p.detailed:
 		p.warn(Caution, warning.Managed, "%s", ManagedWarning(old.ManagedBy))
@@ -162,11 +162,9 @@ func (p *plan) liftDenial(old, n *secret.Policy, lifted []secret.Capability) {
 	}
 }
 
+// endGuard judges the end of a policy's guard. refuseDroppedLimits refuses it if a replacement leaves the guard out.
 func (p *plan) endGuard(old, n *secret.Policy) {
-	if n != nil {
-		p.warn(Widens, warning.GuardRemoved, "this policy is not guarded, but replaces a guarded policy")
-	}
-	related, complete := p.policiesOverlapping(old.Prefix, anybody)
+	related, _ := p.policiesOverlapping(old.Prefix, anybody)
 	for _, o := range related {
 		if o.Guarded && secret.Covers(o.Prefix, old.Prefix) &&
 			(o.Prefix != secret.Root || !secret.Reserved(old.Prefix)) {
@@ -177,45 +175,23 @@ func (p *plan) endGuard(old, n *secret.Policy) {
 		}
 	}
 	p.gain("operators can access %s, and policies that are not guarded apply there", old.Prefix)
-	const lifted = "no guarded policy covers %s any more, so operators can read its secrets"
-	if n != nil {
-		p.Refuse(warning.GuardRemoved, lifted+". To keep the guard, add --guarded (guarded: true in a file)",
-			old.Prefix)
-		return
-	}
 
-	// Deleting a guarded policy asks for the end of its guard, but not that other workloads gain access.
-	var revived affectedRecords
-	for _, o := range related {
-		if !o.Deny && !o.Guarded && (o.Prefix != secret.Root || !secret.Reserved(old.Prefix)) &&
-			!revived.full() && !p.view.PolicyChanged(o) && !allowsNoMore(o, old) && !p.staysGuarded(o, old) {
-			revived.add(o.Key(), p.seesPolicy(o))
-		}
-	}
-	revived.unsearched = !complete
-	if !revived.any() {
-		p.warn(Widens, warning.GuardRemoved, lifted, old.Prefix)
-		return
-	}
-	p.Refuse(warning.GuardRemoved, lifted+", and these policies that are not guarded begin to allow access there: "+
-		"%s. Delete those first. To take the access away and keep the guard, use \"countersign secret policy set "+
-		"PREFIX --id PATTERN --deny --guarded\"", old.Prefix, revived.String())
+	// Whoever deletes a guarded policy usually wants to take its access away, and not to give operators the secrets.
+	names, more, err := p.cfg.State.SecretNames(old.Prefix, "", maxCompared)
+	exposes := err != nil || more != "" || slices.ContainsFunc(names, func(name string) bool {
+		return (old.Prefix != secret.Root || !secret.Reserved(name)) && !p.staysGuarded(name)
+	})
+	p.WarnOrRefuse(exposes && n == nil, warning.GuardRemoved, "no guarded policy covers %s any more, so operators can "+
+		"read its secrets, and policies that are not guarded apply to them. To take the access away and keep the "+
+		"guard, use \"countersign secret policy set PREFIX --id PATTERN --deny --guarded\"", old.Prefix)
 }
 
-// allowsNoMore reports whether a policy gives only what a guarded one gave already, for the names that they share.
-func allowsNoMore(x, guarded *secret.Policy) bool {
-	return !guarded.Deny && guarded.ID.Matches(string(x.ID)) && len(without(x.Can, guarded.Can)) == 0
-}
-
-// staysGuarded reports whether a policy lies below a guard that ends, and under another one that stays.
-func (p *plan) staysGuarded(x, ended *secret.Policy) bool {
-	if !secret.Covers(ended.Prefix, x.Prefix) {
-		return false
-	}
+// staysGuarded reports whether a guard covers a name or a prefix after the changes.
+func (p *plan) staysGuarded(name string) bool {
 	if p.guards == nil {
 		p.guards = secret.NewPolicies(p.view.GuardedSecretPolicies()...)
 	}
-	return p.guards.Decide(nil, x.Prefix, secret.Read).Guarded
+	return p.guards.Decide(nil, name, secret.Read).Guarded
 }
 
 // examinePolicy says where a policy, as it stands, does not do what it seems to.

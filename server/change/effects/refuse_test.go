@@ -69,6 +69,7 @@ func TestSideEffectsAreRefused(t *testing.T) {
 		denied  = withDefault + "rule d deny ns/a/sa/b db;"
 		guarded = "policy pay/ web allow read guarded;"
 
+		fallsBack = withDefault + web + "; policy pay/ web deny read; policy pay/ ns/* allow read;"
 		withdrawn = "entry e web k8s:ns:a," + string(identity.Withdrawn) + ",k8s:sa:b"
 	)
 	for _, row := range []struct {
@@ -130,14 +131,23 @@ func TestSideEffectsAreRefused(t *testing.T) {
 		{"policy pay/ web deny read; policy pay/ * allow read", "-policy pay/ web", ""},
 		{"policy pay/ web allow read", "policy pay/ web allow read,write", ""},
 		{guarded, "policy pay/ web allow read", warning.GuardRemoved},
-		{guarded + "policy pay/ api allow read guarded", "policy pay/ web allow read", ""},
+		{guarded + "policy pay/ api allow read guarded", "policy pay/ web allow read", warning.GuardRemoved},
 		{guarded, "-policy pay/ web", ""},
-		{guarded + "policy / lab allow read", "-policy pay/ web", warning.GuardRemoved},
-		{guarded + "policy / web allow read", "-policy pay/ web", ""},
-		{guarded + "policy / web allow read,write", "-policy pay/ web", warning.GuardRemoved},
-		{guarded + "policy / * allow read", "-policy pay/ web", warning.GuardRemoved},
-		{"policy pay/ web deny read guarded; policy / web allow read", "-policy pay/ web", warning.GuardRemoved},
-		{guarded + "policy pay/x lab allow read; policy pay/x api allow read guarded", "-policy pay/ web", ""},
+		{guarded + "secret pay/x", "-policy pay/ web", warning.GuardRemoved},
+		{guarded + "secret pay/x; policy / api allow read guarded", "-policy pay/ web", ""},
+		{guarded + "secret pay/x; policy pay/x api allow read guarded", "-policy pay/ web", ""},
+		{guarded + "secret pay/x; secret pay/y; policy pay/x api allow read guarded", "-policy pay/ web",
+			warning.GuardRemoved},
+
+		{fallsBack, "-entry e", warning.IDChanged},
+		{fallsBack, web + " 1h", warning.IDChanged},
+		{fallsBack, web + ",k8s:node-name:n", warning.IDChanged},
+		{fallsBack, withdrawn, ""},
+		{fallsBack + "policy pay/ ns/a/* deny read", "-entry e", ""},
+		{fallsBack + "entry f api k8s:ns:a", "-entry e", ""},
+		{withDefault + web + "; policy pay/ web deny read", "-entry e", ""},
+		{withDefault + withdrawn + "; rule d deny web db; rule r allow * db", "-entry e", warning.IDChanged},
+		{web + "; entry f api k8s:node-name:n; rule d deny web db; rule r allow api db", "-entry e", warning.IDChanged},
 	} {
 		w := newWorld(t, store.Level, records(row.stored)...)
 		w.wantRefusal(row, w.view(w.change(row.change)), row.refusal)

@@ -107,8 +107,10 @@ func (p *plan) changeRule(old, r *identity.Intention) {
 	} else if p.enforces(r, identity.Allow) && endsBefore(old.ExpiresAt, r.ExpiresAt) {
 		p.gain("%s stay allowed beyond %s", traffic(r), date(old.ExpiresAt))
 	}
-	if p.enforces(r, identity.Allow) && p.enforces(old, identity.Allow) {
-		p.compareExpiry(old, r)
+	if p.enforces(r, identity.Allow) && p.enforces(old, identity.Allow) && !old.ExpiresAt.IsZero() &&
+		r.ExpiresAt.IsZero() {
+		p.warn(Widens, warning.ExpiryExtended, "this intention was set to expire at %s, and now never expires",
+			date(old.ExpiresAt))
 	}
 	if p.exceeds(old, r, identity.Allow) {
 		p.endAllow(old, r)
@@ -120,18 +122,6 @@ func (p *plan) changeRule(old, r *identity.Intention) {
 		p.liftDeny(old, r)
 	}
 	Examine(&p.Report, old, r, p.examineRule)
-}
-
-// compareExpiry judges an allow that stops expiring. That is no side effect if a command or a resource asks for it.
-func (p *plan) compareExpiry(old, r *identity.Intention) {
-	const dropped = "this intention was set to expire at %s, and now never expires"
-	switch {
-	case old.ExpiresAt.IsZero() || !r.ExpiresAt.IsZero():
-	case p.replacesUnseen(r.Revision, r.ManagedBy):
-		p.Refuse(warning.ExpiryExtended, dropped+". To keep the expiry, set expires_at", date(old.ExpiresAt))
-	default:
-		p.warn(Widens, warning.ExpiryExtended, dropped, date(old.ExpiresAt))
-	}
 }
 
 func (p *plan) summary(r *identity.Intention) string {

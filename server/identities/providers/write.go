@@ -125,7 +125,6 @@ func (s *Service) describeChange(r *effects.Report, old, p *identity.Provider, t
 		p.Name, verb, p.Issuer, p.Audience, t.keys)
 	listEntries(r, entries, "would get")
 	describeTrust(r, old, p)
-	refuseDroppedConditions(r, old, p)
 	if p.Login != nil {
 		if ends {
 			r.Warn(warning.CredentialsEnd, "everybody must log in again, because the provider's issuer, client ID, "+
@@ -162,26 +161,6 @@ func (s *Service) describeChange(r *effects.Report, old, p *identity.Provider, t
 		r.Warn(warning.LooseEntries, "%s (such as %s) can no longer issue admin IDs or guarded IDs, because the "+
 			"provider now requires the selected claims of every token",
 			prose.Count(len(loose), "entry", "entries"), loose[0].ID)
-	}
-}
-
-// refuseDroppedConditions refuses a replacement that leaves out a condition, and so accepts more tokens of the same
-// issuer. Other values for a claim are what the caller asks for.
-func refuseDroppedConditions(r *effects.Report, old, p *identity.Provider) {
-	required := map[string]bool{}
-	for _, condition := range p.Require {
-		claim, _, _ := strings.Cut(condition, "=")
-		required[claim] = true
-	}
-	dropped := slices.DeleteFunc(slices.Clone(old.Require), func(condition string) bool {
-		claim, _, _ := strings.Cut(condition, "=")
-		return required[claim]
-	})
-
-	if len(dropped) > 0 && old.Issuer == p.Issuer {
-		r.Refuse(warning.AnyTenant, "the provider no longer requires %s, so the tokens of other tenants may be "+
-			"accepted. To keep a condition, repeat it with --require (require in a file)",
-			prose.Escape(effects.Some(dropped)))
 	}
 }
 
