@@ -197,8 +197,10 @@ acmehosts: ## The printed ACME set-up with real clients under systemd, and chain
 
 SIMULATE ?= 1h
 SIMULATED ?= raft integration/simulation
-simulate: ## Raft, and then the whole product, under random faults, on virtual time (SIMULATE=1m; SIMULATE=reverted shows that it can fail)
+simulate: ## Raft and the whole product under random faults, on virtual time, and then the access model (SIMULATE=1m; SIMULATE=reverted shows that it can fail)
 	for package in $(SIMULATED); do GO=$(GO) integration/simulate $$package $(SIMULATE) || exit; done
+	[ $(SIMULATE) = reverted ] || [ '$(origin SIMULATED)' != file ] || $(GO) test -count 1 -timeout 0 \
+	  ./server/change/effects ./controller -run '^TestAccessModel$$' $(if $(CI),,-model.for $(SIMULATE))
 
 SOAK ?= -for 30m
 soak: ## A long random run of faults, each mended before the next (SOAK="-for 8h -seed 1")
