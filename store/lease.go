@@ -31,6 +31,9 @@ var leaseTable = table[secret.Lease]{
 		`"created_at":"2026-01-01T00:00:00Z","expires_at":"2026-01-01T01:00:00Z"}`,
 	check: (*secret.Lease).Check,
 	needs: func(r *secret.Lease) uint32 {
+		if r.Roots != 0 {
+			return level11
+		}
 		if r.RenewOnly || r.Refusal != "" || r.Failure != "" || r.Dropped || r.RoleOID != "" {
 			return level10
 		}

@@ -28,3 +28,14 @@ func TestLeaseDetailsSample(t *testing.T) {
 		}
 	}
 }
+
+func TestLeaseRootsSample(t *testing.T) {
+	sample := bytes.TrimSpace(must[[]byte](t)(os.ReadFile("testdata/lease-level11.json")))
+	var l secret.Lease
+	if err := json.Unmarshal(sample, &l); err != nil || l.Roots != 12 {
+		t.Fatalf("the sample has the roots of bundle %d (%v), want 12", l.Roots, err)
+	}
+	if got := leaseTable.needs(&l); got != level11 {
+		t.Errorf("the sample needs level %d, want %d", got, level11)
+	}
+}

@@ -146,6 +146,16 @@ func dataOrFile(data []byte, path string) ([]byte, error) {
 	return readSmall(path)
 }
 
+// RootsOf returns the PEM certificates by which a kubeconfig verifies its API server, or nil if it cannot be read.
+func RootsOf(kubeconfig string) []byte {
+	cfg, err := loadKubeconfig(kubeconfig)
+	if err != nil {
+		return nil
+	}
+	roots, _ := dataOrFile(cfg.CAData, cfg.CAFile)
+	return roots
+}
+
 // takeRoots hands client-go the certificates that it would not find by itself. It leaves a file that client-go can read
 // in place, so that client-go follows its changes.
 func takeRoots(cfg *rest.Config) error {

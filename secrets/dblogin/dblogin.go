@@ -82,6 +82,14 @@ type Target struct {
 	Group    string `json:"group"`        // the role whose rights the logins have
 	CA       string `json:"ca,omitempty"` // PEM; empty: the system's roots
 	NoTLS    bool   `json:"no_tls,omitempty"`
+
+	// ServerID is the SPIFFE ID that the server must have if it presents an SVID. It needs feature level 11.
+	ServerID string `json:"server_id,omitempty"`
+	// NeedsID rejects every SVID while ServerID is empty.
+	NeedsID bool `json:"-"`
+	// NoCleartext keeps the password from a PostgreSQL server that asks for it in clear text inside TLS. Without TLS,
+	// it is never sent that way. It needs feature level 11.
+	NoCleartext bool `json:"no_cleartext,omitempty"`
 }
 
 // Check names everything that is wrong with the target.
@@ -105,7 +113,7 @@ func (t Target) Check() error {
 			"--group role, so they would get the management account's privileges"))
 	}
 	_, err := t.tls()
-	return errors.Join(append(errs, err)...)
+	return errors.Join(append(errs, err, t.checkServerID())...)
 }
 
 // CheckPassword checks the form of the broker's password.
@@ -135,7 +143,7 @@ func (t Target) tls() (*tls.Config, error) {
 		return nil, nil
 	}
 	host, _ := t.HostPort()
-	c := &tls.Config{ServerName: host, MinVersion: tls.VersionTLS12}
+	c := &tls.Config{ServerName: host, MinVersion: tls.VersionTLS12, VerifyConnection: t.verifyServerID}
 	if t.CA != "" {
 		c.RootCAs = x509.NewCertPool()
 		if len(t.CA) > MaxCA {
@@ -252,7 +260,10 @@ func Open(ctx context.Context, t Target, password string) (*Session, error) {
 	} else {
 		s.engine, err = openMaria(ctx, t, password)
 	}
+	wrongID, hasWrongID := errors.AsType[*ServerIDError](err)
 	switch {
+	case hasWrongID:
+		return nil, fmt.Errorf("connecting to %s: %w", t.Address, wrongID)
 	case errors.Is(err, ErrPassword):
 		return nil, fmt.Errorf("connecting to %s as %s: %w", t.Address, t.User, ErrPassword)
 	case pgCode(err) != "":

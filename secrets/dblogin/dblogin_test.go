@@ -32,6 +32,8 @@ func TestCheck(t *testing.T) {
 		"broker as group": func(t *Target) { t.Group = t.User },
 		"no PEM":          func(t *Target) { t.CA = "s3cret" },
 		"CA without TLS":  func(t *Target) { t.CA, t.NoTLS = "x", true },
+		"no SPIFFE ID":    func(t *Target) { t.ServerID = "s3cret" },
+		"ID without TLS":  func(t *Target) { t.ServerID, t.NoTLS = "spiffe://example.org/db", true },
 	} {
 		bad := target()
 		edit(&bad)

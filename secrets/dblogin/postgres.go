@@ -25,6 +25,10 @@ const pgBlank = "host=localhost port=1 user=x password=x dbname=x passfile='' ss
 	"sslcert='' sslkey='' sslpassword='' sslcertmode=disable sslnegotiation=postgres connect_timeout=0 " +
 	"target_session_attrs=any min_protocol_version=3.0 max_protocol_version=3.0 channel_binding=prefer require_auth=''"
 
+var errCleartext = errors.New("the server asks for the password in clear text, so it was not sent. Use scram-sha-256 " +
+	"for the management account in pg_hba.conf. If the server needs the clear text, as for LDAP, add " +
+	"--allow-cleartext-password")
+
 type postgres struct {
 	conn     *pgconn.PgConn
 	target   Target
@@ -42,7 +46,7 @@ func pgConfig(t Target, password string) (*pgconn.Config, error) {
 	c.Host, c.Port = t.HostPort()
 	c.Database, c.User, c.Password, c.Fallbacks = t.Database, t.User, password, nil
 	c.MaxProtocolMessageBodyLen = 1 << 20
-	if t.NoTLS {
+	if t.NoTLS || t.NoCleartext {
 		c.RequireAuth = "!password" // never in the clear
 	}
 	// The group may own the database and set its defaults. These win over them, so that the broker neither runs the
@@ -66,6 +70,9 @@ func openPostgres(ctx context.Context, t Target, password string) (*postgres, er
 	}
 	if failed, ok := errors.AsType[*pgconn.ConnectError](err); ok {
 		err = failed.Unwrap()
+	}
+	if err != nil && !t.NoTLS && strings.Contains(err.Error(), "server requested password authentication") {
+		return nil, errCleartext // the driver has no type for this error
 	}
 	if err != nil {
 		return nil, blameLoginTrigger(err)

@@ -157,7 +157,7 @@ func (p *postgres) canEnd(ctx context.Context, users []string) error {
 
 func (p *postgres) signIn(ctx context.Context, user, password string) error {
 	t := p.target
-	t.User = user
+	t.User, t.NoCleartext = user, false // that rule is for the management account, and this login is dropped at once
 	login, err := openPostgres(ctx, t, password)
 	if err == nil {
 		login.close()

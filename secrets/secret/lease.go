@@ -74,7 +74,15 @@ type Lease struct {
 	Dropped bool `json:"dropped,omitempty"`
 	// RoleOID is the OID that the login's PostgreSQL role had when it was first seen.
 	RoleOID string `json:"role_oid,omitempty"`
+
+	// Roots is the sequence of the newest bundle whose roots the holder is known to have in the login's field ca. It is
+	// set only if the database follows our roots, and needs level 11.
+	Roots uint64 `json:"roots,omitempty"`
 }
+
+// CAField is the field of a login's value with the certificates that verify its server. It is the only one that can
+// change while the login lasts.
+const CAField = "ca"
 
 // LoginTime is how long a member may take to make a login. An agent must wait longer.
 const LoginTime = 20 * time.Second

@@ -313,6 +313,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checks.Report) {
 		s.examinePins(x)
 		s.examinePinChanges(x)
 	}
+	s.examineCopies(x, asked)
 	for _, kind := range []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT} {
 		r, ok := s.rotation(kind)
 		if !ok || r.Ended() {

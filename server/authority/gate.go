@@ -211,6 +211,7 @@ func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identit
 	if _, ok := s.cfg.Holders.Upstream(); ok && a.Kind == identity.AuthorityJWT { // it signs an X.509 authority itself
 		g.upstream(c.Parties[rollout.UpstreamParty], a.Sequence, prepared.Add(defaultAckDeadline))
 	}
+	s.waitForDatabases(&g, a)
 	since := s.ackedSince(a, &g, now)
 	if prepared.After(since) {
 		since = prepared

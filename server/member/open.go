@@ -244,6 +244,7 @@ func (m *member) replicate(ctx context.Context) error {
 				ACMEFetchTime: c.ACMEServer.PublishAhead,
 				OIDCIssuer:    c.OIDC.Issuer, OIDCFetchTime: m.publishAhead(identity.AuthorityJWT),
 				Kubelets: m.requestingKubelets(), KeyInToken: strings.HasPrefix(c.CA.Key, "pkcs11:"),
+				CAFiles: m.readCAFiles,
 			},
 			Rotating: authority.Rotating{
 				Enabled: true, Manual: c.CA.Rotation == config.RotationManual, Quick: m.quickRotation,

@@ -97,6 +97,7 @@ func (s *Service) ReadSecret(ctx context.Context,
 		s.recordRefusal(ctx, &p, audit.ReadSecret, req.Get.GetName(), err)
 	} else {
 		p.Spent, p.Extend, p.OneOff = req.Spent, req.Extend, req.OneOff
+		p.CADigest, p.ReloadsCA = req.CaDigest, req.ReloadsCa
 		err = s.readForAgent(ctx, p, req, resp)
 	}
 	if err == nil {

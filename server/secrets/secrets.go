@@ -90,6 +90,8 @@ type Principal struct {
 	Spent     []string            // its leases that may end to make room for a new login, oldest first
 	Extend    bool                // see ReadSecretRequest
 	OneOff    bool                // likewise
+	CADigest  []byte              // likewise
+	ReloadsCA bool                // likewise
 	// Still returns the identities that it has now, or why it has none. It runs after the audit record is written, and
 	// must not wait for the network. nil: it has IDs up to Until.
 	Still func() ([]string, error)

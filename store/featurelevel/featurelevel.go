@@ -40,7 +40,8 @@ const (
 const (
 	// UnknownNames lets an agent go on without the user and group names that its machine's directory did not give.
 	UnknownNames = 11
-	// DatabaseIdentity adds the SPIFFE ID that a database's server must have, and the rule for its password.
+	// DatabaseIdentity adds the SPIFFE ID that a database's server must have, the rule for its password, and
+	// the roots that a lease's holder has.
 	DatabaseIdentity = 11
 	// ShortJoin lets a member join with only its token and its address.
 	ShortJoin = 11

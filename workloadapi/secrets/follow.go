@@ -35,6 +35,7 @@ type follower struct {
 	names  []followed
 
 	callsHold, isJob bool // see holders.go
+	mergesCA         bool // see ca.go
 }
 
 // followed is owned by the goroutine of Follow.
@@ -61,6 +62,7 @@ type Request struct {
 	Receipts  map[string]string
 	Uses      []*secretv1.Use
 	CallsHold bool
+	MergesCA  bool
 }
 
 // Watch is Follow for a caller that already has logins, or wants its own.
@@ -75,7 +77,9 @@ func (s *Store) Watch(ctx context.Context, attest attestor.Func, identities Iden
 	if err != nil {
 		return err
 	}
-	f := &follower{wake: retry.NewSignal(), caller: c, callsHold: req.CallsHold, isJob: req.OwnLogins}
+	f := &follower{
+		wake: retry.NewSignal(), caller: c, callsHold: req.CallsHold, isJob: req.OwnLogins, mergesCA: req.MergesCA,
+	}
 	f.ctx, f.end = context.WithCancelCause(ctx)
 	defer s.leave(f)
 	defer f.end(nil)

@@ -72,22 +72,22 @@ type answer struct {
 	oneOff  bool // as in the request
 }
 
-func (s *Store) askRead(ctx context.Context, c caller, get *secretv1.GetRequest, have string, spent []string,
-	since uint64, oneOff bool, copies ...*secretv1.Copy) (a answer, err error) {
+func (s *Store) askRead(ctx context.Context, c caller, req *secretv1.ReadSecretRequest,
+	since uint64) (a answer, err error) {
+	get, have := req.Get, req.Have
 	var slow time.Duration
 	if isLogin(get.Name) {
 		slow = secret.LoginTime
 	}
 	err = s.ask(ctx, c, since, false, slow,
 		func(ctx context.Context, conn grpc.ClientConnInterface, ev *workloadv1.Evidence) (uint64, error) {
-			resp, err := secretv1.NewBrokerClient(conn).ReadSecret(ctx,
-				&secretv1.ReadSecretRequest{
-					Evidence: ev, Get: get, Have: have, Spent: spent, Copies: copies, Extend: true, OneOff: oneOff,
-				})
+			attempt := proto.CloneOf(req)
+			attempt.Evidence, attempt.Extend = ev, true
+			resp, err := secretv1.NewBrokerClient(conn).ReadSecret(ctx, attempt)
 			if err != nil {
 				return 0, err
 			}
-			a = answer{ReadSecretResponse: resp, from: conn, oneOff: oneOff}
+			a = answer{ReadSecretResponse: resp, from: conn, oneOff: req.OneOff}
 			if resp.Refused != nil {
 				a.refused = api.ErrorFromWire(resp.Refused)
 			}
@@ -118,13 +118,16 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 	}
 	s.mu.Lock()
 	s.expire(e)
-	had, have, spent, since := e.secret, e.lease(), s.spent(e), e.revision
-	oneOff := e.gets > 0
+	had, since := e.secret, e.revision
 	e.reads.begin()
 	ids, copies := e.copies()
+	req := &secretv1.ReadSecretRequest{
+		Get: &secretv1.GetRequest{Name: e.name}, Have: e.lease(), Spent: s.spent(e), Copies: copies, OneOff: e.gets > 0,
+	}
+	e.reportCA(req)
 	s.mu.Unlock()
 
-	a, err := s.askRead(ctx, c, &secretv1.GetRequest{Name: e.name}, have, spent, since, oneOff, copies...)
+	a, err := s.askRead(ctx, c, req, since)
 	if err != nil {
 		s.checkUnanswered(ctx, c, e)
 	}
@@ -185,6 +188,7 @@ func (s *Store) apply(e *entry, c caller, a answer, had *secretv1.Secret) error 
 			next.Receipt = cmp.Or(had.Receipt, next.Receipt) // a later one is no news
 		}
 	}
+	hasNewCA := a.Unchanged && next != had && mergeCA(next, had)
 	e.renewGrant(c, a.ReadSecretResponse)
 	if proto.Equal(next, e.secret) {
 		return nil
@@ -195,6 +199,9 @@ func (s *Store) apply(e *entry, c caller, a answer, had *secretv1.Secret) error 
 	s.set(e, next, nil)
 	if !a.Unchanged {
 		e.grant.recorded, e.grant.recordedOnce = true, a.oneOff
+	}
+	if hasNewCA { // the next read acknowledges it
+		e.reads.request()
 	}
 	if a.Unchanged && isLogin(e.name) && had != nil {
 		e.extendDeadlines()
@@ -213,7 +220,8 @@ func (s *Store) Get(ctx context.Context, attest attestor.Func, name string, vers
 		return nil, err
 	}
 	if version != 0 {
-		a, err := s.askRead(ctx, c, &secretv1.GetRequest{Name: name, Version: version}, "", nil, 0, true)
+		req := &secretv1.ReadSecretRequest{Get: &secretv1.GetRequest{Name: name, Version: version}, OneOff: true}
+		a, err := s.askRead(ctx, c, req, 0)
 		if err = cmp.Or(err, a.refused); err != nil {
 			return nil, err
 		}

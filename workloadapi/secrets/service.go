@@ -127,7 +127,7 @@ func (s *service) Watch(req *secretv1.WatchRequest, stream grpc.ServerStreamingS
 	}
 	whole := Request{
 		Have: map[string]string{}, OwnLogins: req.OwnLogins, Receipts: req.Receipts, Uses: req.Uses,
-		CallsHold: req.CallsHold,
+		CallsHold: req.CallsHold, MergesCA: req.MergesCa,
 	}
 	selectors := map[string][]Selector{}
 	for _, text := range req.Names {

@@ -67,11 +67,25 @@ func (s *Set) Leases() map[string]string { return maps.Clone(s.leases) }
 
 // Request returns the watch that feeds the Set, and lets it keep what it has.
 func (s *Set) Request() Request {
-	req := Request{Names: s.Names(), Have: s.Leases(), Receipts: maps.Clone(s.receipts)}
+	req := Request{Names: s.Names(), Have: s.Leases(), Receipts: maps.Clone(s.receipts), MergesCA: true}
 	for _, it := range s.items {
 		req.Uses = append(req.Uses, it.use())
 	}
 	return req
+}
+
+// mergeCA gives a login that the Set already has its current certificates.
+func (s *Set) mergeCA(st State) {
+	for _, it := range s.items {
+		old, held := s.values[it.Key]
+		if it.Name != st.Name || !held {
+			continue
+		}
+		if value := it.WithCA(old, st.Secret.Ca); !bytes.Equal(value, old) {
+			s.values[it.Key] = value
+			s.edits++
+		}
+	}
 }
 
 // Apply takes the state of a name. It keeps what it has if the state is no decision.
@@ -95,6 +109,7 @@ func (s *Set) Apply(st State) {
 			s.expires[st.Name] = s.expires[st.Name].moved(end, made)
 			s.edits++
 		}
+		s.mergeCA(st)
 		s.Expire()
 		return
 	}

@@ -40,12 +40,18 @@ type Database struct {
 	MaxTtlSeconds        int64 `protobuf:"varint,18,opt,name=max_ttl_seconds,json=maxTtlSeconds,proto3" json:"max_ttl_seconds,omitempty"` // the age up to which a login is extended; 0 asks for ttl_seconds
 	// PostgreSQL sessions begin with the group as their role. If absent, the stored choice stays. It needs level 7.
 	ActAsGroup *bool `protobuf:"varint,19,opt,name=act_as_group,json=actAsGroup,proto3,oneof" json:"act_as_group,omitempty"`
+	// The SPIFFE ID that the server must have if it presents an SVID. If empty, a stored ID stays, unless update names
+	// this field. It needs level 11.
+	ServerId string `protobuf:"bytes,20,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
+	// A PostgreSQL server may ask for the password in clear text inside TLS. If absent, the stored choice stays.
+	AllowCleartextPassword *bool `protobuf:"varint,21,opt,name=allow_cleartext_password,json=allowCleartextPassword,proto3,oneof" json:"allow_cleartext_password,omitempty"`
 	// The member sets the rest.
 	State         string                 `protobuf:"bytes,13,opt,name=state,proto3" json:"state,omitempty"`     // ready, rotating, restored, deleting, deleted or incomplete
 	Trouble       string                 `protobuf:"bytes,14,opt,name=trouble,proto3" json:"trouble,omitempty"` // why logins cannot be ended, or the settings cannot be read
 	Leases        int32                  `protobuf:"varint,15,opt,name=leases,proto3" json:"leases,omitempty"`
 	RotatedAt     *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=rotated_at,json=rotatedAt,proto3" json:"rotated_at,omitempty"`
-	Warnings      []string               `protobuf:"bytes,17,rep,name=warnings,proto3" json:"warnings,omitempty"` // about the call that returned this
+	Warnings      []string               `protobuf:"bytes,17,rep,name=warnings,proto3" json:"warnings,omitempty"`                              // about the call that returned this
+	FollowsRoots  bool                   `protobuf:"varint,22,opt,name=follows_roots,json=followsRoots,proto3" json:"follows_roots,omitempty"` // ca holds a root that we created, which stands for the trust domain's current roots
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -178,6 +184,20 @@ func (x *Database) GetActAsGroup() bool {
 	return false
 }
 
+func (x *Database) GetServerId() string {
+	if x != nil {
+		return x.ServerId
+	}
+	return ""
+}
+
+func (x *Database) GetAllowCleartextPassword() bool {
+	if x != nil && x.AllowCleartextPassword != nil {
+		return *x.AllowCleartextPassword
+	}
+	return false
+}
+
 func (x *Database) GetState() string {
 	if x != nil {
 		return x.State
@@ -213,6 +233,13 @@ func (x *Database) GetWarnings() []string {
 	return nil
 }
 
+func (x *Database) GetFollowsRoots() bool {
+	if x != nil {
+		return x.FollowsRoots
+	}
+	return false
+}
+
 type AddDatabaseRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Database *Database              `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
@@ -220,8 +247,9 @@ type AddDatabaseRequest struct {
 	Replace  bool                   `protobuf:"varint,3,opt,name=replace,proto3" json:"replace,omitempty"`
 	Moved    bool                   `protobuf:"varint,4,opt,name=moved,proto3" json:"moved,omitempty"` // the new address is the same server, with the logins that were made at the old one
 	// If set, only these fields of a stored database change: address, database, group, ca, no_tls, ttl_seconds,
-	// max_ttl_seconds, connections, max_logins, max_logins_per_identity or act_as_group. Without a password, the stored
-	// one is kept. To change nothing but the password, name the field password.
+	// max_ttl_seconds, connections, max_logins, max_logins_per_identity, act_as_group, server_id or
+	// allow_cleartext_password. Without a password, the stored one is kept. To change nothing but the password, name the
+	// field password.
 	Update        []string `protobuf:"bytes,5,rep,name=update,proto3" json:"update,omitempty"`
 	SkipLoginTest bool     `protobuf:"varint,6,opt,name=skip_login_test,json=skipLoginTest,proto3" json:"skip_login_test,omitempty"` // for a server that accepts logins only from the workloads' addresses
 	unknownFields protoimpl.UnknownFields
@@ -719,7 +747,7 @@ var File_api_admin_v1_database_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_database_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/admin/v1/database.proto\x12\x14countersign.admin.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xd5\x04\n" +
+	"\x1bapi/admin/v1/database.proto\x12\x14countersign.admin.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf3\x05\n" +
 	"\bDatabase\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06engine\x18\x02 \x01(\tR\x06engine\x12\x18\n" +
@@ -738,14 +766,18 @@ const file_api_admin_v1_database_proto_rawDesc = "" +
 	"\x17max_logins_per_identity\x18\f \x01(\x05R\x14maxLoginsPerIdentity\x12&\n" +
 	"\x0fmax_ttl_seconds\x18\x12 \x01(\x03R\rmaxTtlSeconds\x12%\n" +
 	"\fact_as_group\x18\x13 \x01(\bH\x00R\n" +
-	"actAsGroup\x88\x01\x01\x12\x14\n" +
+	"actAsGroup\x88\x01\x01\x12\x1b\n" +
+	"\tserver_id\x18\x14 \x01(\tR\bserverId\x12=\n" +
+	"\x18allow_cleartext_password\x18\x15 \x01(\bH\x01R\x16allowCleartextPassword\x88\x01\x01\x12\x14\n" +
 	"\x05state\x18\r \x01(\tR\x05state\x12\x18\n" +
 	"\atrouble\x18\x0e \x01(\tR\atrouble\x12\x16\n" +
 	"\x06leases\x18\x0f \x01(\x05R\x06leases\x129\n" +
 	"\n" +
 	"rotated_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\trotatedAt\x12\x1a\n" +
-	"\bwarnings\x18\x11 \x03(\tR\bwarningsB\x0f\n" +
-	"\r_act_as_group\"\xdc\x01\n" +
+	"\bwarnings\x18\x11 \x03(\tR\bwarnings\x12#\n" +
+	"\rfollows_roots\x18\x16 \x01(\bR\ffollowsRootsB\x0f\n" +
+	"\r_act_as_groupB\x1b\n" +
+	"\x19_allow_cleartext_password\"\xdc\x01\n" +
 	"\x12AddDatabaseRequest\x12:\n" +
 	"\bdatabase\x18\x01 \x01(\v2\x1e.countersign.admin.v1.DatabaseR\bdatabase\x12\x1a\n" +
 	"\bpassword\x18\x02 \x01(\fR\bpassword\x12\x18\n" +

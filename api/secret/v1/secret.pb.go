@@ -132,12 +132,14 @@ type Secret struct {
 	Name    string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Version uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
 	// Differs for any two values of this name, also after it was destroyed and made again. Of a login: its lease.
-	Id            string                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
-	Value         []byte                 `protobuf:"bytes,4,opt,name=value,proto3" json:"value,omitempty"` // of a login: JSON with username, password, host, port, database, url and, if set, ca
-	CreatedAt     *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"` // absent: never
-	RefreshAt     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=refresh_at,json=refreshAt,proto3" json:"refresh_at,omitempty"` // of a login: when to ask again, for an extension or the next
-	Receipt       string                 `protobuf:"bytes,20,opt,name=receipt,proto3" json:"receipt,omitempty"`                     // opaque and not secret: names this copy in a later WatchRequest; a login has none
+	Id        string                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
+	Value     []byte                 `protobuf:"bytes,4,opt,name=value,proto3" json:"value,omitempty"` // of a login: JSON with username, password, host, port, database, url and, if set, ca
+	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"` // absent: never
+	RefreshAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=refresh_at,json=refreshAt,proto3" json:"refresh_at,omitempty"` // of a login: when to ask again, for an extension or the next
+	Receipt   string                 `protobuf:"bytes,20,opt,name=receipt,proto3" json:"receipt,omitempty"`                     // opaque and not secret: names this copy in a later WatchRequest; a login has none
+	// Of a login without its value: the CA certificates that now replace the field ca of that value. Empty: no change.
+	Ca            string `protobuf:"bytes,21,opt,name=ca,proto3" json:"ca,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -228,6 +230,13 @@ func (x *Secret) GetReceipt() string {
 	return ""
 }
 
+func (x *Secret) GetCa() string {
+	if x != nil {
+		return x.Ca
+	}
+	return ""
+}
+
 type WatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Names []string               `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"` // at most 64
@@ -241,6 +250,7 @@ type WatchRequest struct {
 	Receipts      map[string]string `protobuf:"bytes,20,rep,name=receipts,proto3" json:"receipts,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Uses          []*Use            `protobuf:"bytes,21,rep,name=uses,proto3" json:"uses,omitempty"`                             // at most 64; the fields in names count without being listed here
 	CallsHold     bool              `protobuf:"varint,30,opt,name=calls_hold,json=callsHold,proto3" json:"calls_hold,omitempty"` // the caller reports its versions with Hold, so it may not have what this stream has sent
+	MergesCa      bool              `protobuf:"varint,31,opt,name=merges_ca,json=mergesCa,proto3" json:"merges_ca,omitempty"`    // the caller applies Secret.ca to a login that it has from an earlier stream
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -313,6 +323,13 @@ func (x *WatchRequest) GetUses() []*Use {
 func (x *WatchRequest) GetCallsHold() bool {
 	if x != nil {
 		return x.CallsHold
+	}
+	return false
+}
+
+func (x *WatchRequest) GetMergesCa() bool {
+	if x != nil {
+		return x.MergesCa
 	}
 	return false
 }
@@ -1158,14 +1175,17 @@ func (x *Copy) GetFault() string {
 }
 
 type ReadSecretRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Evidence      *v11.Evidence          `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
-	Get           *GetRequest            `protobuf:"bytes,2,opt,name=get,proto3" json:"get,omitempty"`
-	Copies        []*Copy                `protobuf:"bytes,20,rep,name=copies,proto3" json:"copies,omitempty"`               // at most 64
-	Have          string                 `protobuf:"bytes,3,opt,name=have,proto3" json:"have,omitempty"`                    // the Secret.id that this workload was given before
-	Spent         []string               `protobuf:"bytes,4,rep,name=spent,proto3" json:"spent,omitempty"`                  // the Secret.id of logins whose jobs in this workload have ended, oldest first
-	Extend        bool                   `protobuf:"varint,5,opt,name=extend,proto3" json:"extend,omitempty"`               // the agent follows a later expiry of the login in have, so that may be extended
-	OneOff        bool                   `protobuf:"varint,6,opt,name=one_off,json=oneOff,proto3" json:"one_off,omitempty"` // the caller will hear of no replacement, so its login must have a third of its term left
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Evidence *v11.Evidence          `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
+	Get      *GetRequest            `protobuf:"bytes,2,opt,name=get,proto3" json:"get,omitempty"`
+	Copies   []*Copy                `protobuf:"bytes,20,rep,name=copies,proto3" json:"copies,omitempty"`               // at most 64
+	Have     string                 `protobuf:"bytes,3,opt,name=have,proto3" json:"have,omitempty"`                    // the Secret.id that this workload was given before
+	Spent    []string               `protobuf:"bytes,4,rep,name=spent,proto3" json:"spent,omitempty"`                  // the Secret.id of logins whose jobs in this workload have ended, oldest first
+	Extend   bool                   `protobuf:"varint,5,opt,name=extend,proto3" json:"extend,omitempty"`               // the agent follows a later expiry of the login in have, so that may be extended
+	OneOff   bool                   `protobuf:"varint,6,opt,name=one_off,json=oneOff,proto3" json:"one_off,omitempty"` // the caller will hear of no replacement, so its login must have a third of its term left
+	// The SHA-256 of the field ca of the login in have. If that is out of date, the answer has Secret.ca.
+	CaDigest      []byte `protobuf:"bytes,21,opt,name=ca_digest,json=caDigest,proto3" json:"ca_digest,omitempty"`
+	ReloadsCa     bool   `protobuf:"varint,22,opt,name=reloads_ca,json=reloadsCa,proto3" json:"reloads_ca,omitempty"` // that field has reached everyone who uses the login, so a root rotation need not wait for them
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1245,6 +1265,20 @@ func (x *ReadSecretRequest) GetExtend() bool {
 func (x *ReadSecretRequest) GetOneOff() bool {
 	if x != nil {
 		return x.OneOff
+	}
+	return false
+}
+
+func (x *ReadSecretRequest) GetCaDigest() []byte {
+	if x != nil {
+		return x.CaDigest
+	}
+	return nil
+}
+
+func (x *ReadSecretRequest) GetReloadsCa() bool {
+	if x != nil {
+		return x.ReloadsCa
 	}
 	return false
 }
@@ -1741,7 +1775,7 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\n" +
 	"GetRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\"\xa7\x02\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\"\xb7\x02\n" +
 	"\x06Secret\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x0e\n" +
@@ -1753,7 +1787,8 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"expires_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x129\n" +
 	"\n" +
 	"refresh_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\trefreshAt\x12\x18\n" +
-	"\areceipt\x18\x14 \x01(\tR\areceipt\"\x9a\x03\n" +
+	"\areceipt\x18\x14 \x01(\tR\areceipt\x12\x0e\n" +
+	"\x02ca\x18\x15 \x01(\tR\x02ca\"\xb7\x03\n" +
 	"\fWatchRequest\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\x12A\n" +
 	"\x04have\x18\x02 \x03(\v2-.countersign.secret.v1.WatchRequest.HaveEntryR\x04have\x12\x1d\n" +
@@ -1762,7 +1797,8 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\breceipts\x18\x14 \x03(\v21.countersign.secret.v1.WatchRequest.ReceiptsEntryR\breceipts\x12.\n" +
 	"\x04uses\x18\x15 \x03(\v2\x1a.countersign.secret.v1.UseR\x04uses\x12\x1d\n" +
 	"\n" +
-	"calls_hold\x18\x1e \x01(\bR\tcallsHold\x1a7\n" +
+	"calls_hold\x18\x1e \x01(\bR\tcallsHold\x12\x1b\n" +
+	"\tmerges_ca\x18\x1f \x01(\bR\bmergesCa\x1a7\n" +
 	"\tHaveEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a;\n" +
@@ -1834,7 +1870,7 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\x0ekey_created_at\x18\x14 \x01(\v2\x1a.google.protobuf.TimestampR\fkeyCreatedAt\"6\n" +
 	"\x04Copy\x12\x18\n" +
 	"\areceipt\x18\x01 \x01(\tR\areceipt\x12\x14\n" +
-	"\x05fault\x18\x02 \x01(\tR\x05fault\"\x97\x02\n" +
+	"\x05fault\x18\x02 \x01(\tR\x05fault\"\xd3\x02\n" +
 	"\x11ReadSecretRequest\x12=\n" +
 	"\bevidence\x18\x01 \x01(\v2!.countersign.workload.v1.EvidenceR\bevidence\x123\n" +
 	"\x03get\x18\x02 \x01(\v2!.countersign.secret.v1.GetRequestR\x03get\x123\n" +
@@ -1842,7 +1878,10 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\x04have\x18\x03 \x01(\tR\x04have\x12\x14\n" +
 	"\x05spent\x18\x04 \x03(\tR\x05spent\x12\x16\n" +
 	"\x06extend\x18\x05 \x01(\bR\x06extend\x12\x17\n" +
-	"\aone_off\x18\x06 \x01(\bR\x06oneOff\"\xd4\x02\n" +
+	"\aone_off\x18\x06 \x01(\bR\x06oneOff\x12\x1b\n" +
+	"\tca_digest\x18\x15 \x01(\fR\bcaDigest\x12\x1d\n" +
+	"\n" +
+	"reloads_ca\x18\x16 \x01(\bR\treloadsCa\"\xd4\x02\n" +
 	"\x12ReadSecretResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12'\n" +
 	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\x128\n" +

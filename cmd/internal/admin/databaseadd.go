@@ -22,7 +22,7 @@ import (
 func (a *admin) databaseAdd() *cobra.Command {
 	var passwordFile, caFile string
 	var ttl, maxTTL time.Duration
-	var actAsGroup bool
+	var actAsGroup, cleartext bool
 	d := &adminv1.Database{}
 	req := &adminv1.AddDatabaseRequest{Database: d}
 	cmd := a.declare(&cobra.Command{
@@ -53,6 +53,9 @@ In MySQL (preview), write CONNECTION_ADMIN, and leave out UPDATE.
 In MariaDB and MySQL, these logins are for applications that create no objects. Run migrations with a permanent account,
 because triggers, views, routines and events run as the account that created them, and fail when it loses its access.
 
+If the server presents one of our SVIDs, give the output of "bundle show --format pem" as --ca-file, and the server's
+SPIFFE ID as --server-id. Members and logins then follow the rotations of the root.
+
 As a test, the command creates a login, connects with it and drops it. Afterwards, use "database rotate" to replace the
 password with one that nobody knows, and set a policy on database/NAME to choose who gets logins.`,
 		Example: `  countersign database add shop --engine postgresql --address db.example.org:5432 --database shop \
@@ -67,6 +70,9 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 			if cmd.Flags().Changed("act-as-group") {
 				d.ActAsGroup = &actAsGroup
 			}
+			if cmd.Flags().Changed("allow-cleartext-password") {
+				d.AllowCleartextPassword = &cleartext
+			}
 			if d.MaxTtlSeconds, err = maxTTLSeconds(maxTTL); err != nil {
 				return err
 			}
@@ -75,7 +81,7 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 			}
 			t := dblogin.Target{
 				Engine: d.Engine, Address: d.Address, Database: d.Database, User: d.User, Group: d.Group, CA: d.Ca,
-				NoTLS: d.NoTls,
+				NoTLS: d.NoTls, ServerID: d.ServerId,
 			}
 			if err := t.Check(); err != nil {
 				return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
@@ -102,6 +108,8 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 	f.StringVar(&passwordFile, "password-file", "-",
 		"the `file` with the management account's password; - is standard input")
 	f.StringVar(&caFile, "ca-file", "", "the `file` with the server's CAs (default: the members' system roots)")
+	f.StringVar(&d.ServerId, "server-id", "", "the `SPIFFE-ID` that the server must have, if it presents an SVID")
+	f.BoolVar(&cleartext, "allow-cleartext-password", false, cleartextUsage)
 	f.BoolVar(&d.NoTls, "no-tls", false, "connect without TLS, so that the network can read and change everything")
 	f.DurationVar(&ttl, "ttl", time.Hour, "how long a login lasts unless it is extended")
 	f.DurationVar(&maxTTL, "max-ttl", 0, maxTTLUsage)
@@ -124,6 +132,8 @@ const definerNote = "run migrations with a permanent account, and use these logi
 const actAsGroupUsage = "for PostgreSQL migrations: sessions run as the group, which then owns what they create; " +
 	"--act-as-group=false turns it off"
 
+const cleartextUsage = "send the password in clear text inside TLS if a PostgreSQL server asks for that, as for LDAP"
+
 const maxTTLUsage = "the maximum lifetime of a login, including extensions; 0 means the same as --ttl"
 
 func maxTTLSeconds(d time.Duration) (int64, error) {
@@ -138,7 +148,7 @@ const skipLoginTestUsage = "do not connect with a test login: for a server that 
 func (a *admin) databaseUpdate() *cobra.Command {
 	var passwordFile, caFile string
 	var ttl, maxTTL time.Duration
-	var actAsGroup bool
+	var actAsGroup, cleartext bool
 	d := &adminv1.Database{}
 	req := &adminv1.AddDatabaseRequest{Database: d}
 	cmd := a.declare(&cobra.Command{
@@ -154,8 +164,9 @@ you give --moved or the change only takes access away.
 
 If the management account's password was changed in the database, give only --password-file.
 
-A change of --address, --ca-file or --no-tls needs --password-file, because the stored password is used only with the
-server that it was given for. If it has been rotated, set a new one in the database first.`,
+A change of --address, --ca-file, --no-tls or --server-id needs --password-file, because the stored password is used
+only with the server that it was given for. So does --allow-cleartext-password. If the password has been rotated, set a
+new one in the database first.`,
 		Example: `  countersign database update shop --ttl 2h
   countersign database update shop --password-file password`,
 		ValidArgsFunction: a.completeDatabases,
@@ -164,7 +175,8 @@ server that it was given for. If it has been rotated, set a new one in the datab
 				{"address", "address"}, {"database", "database"}, {"group", "group"}, {"ca-file", "ca"},
 				{"no-tls", "no_tls"}, {"ttl", "ttl_seconds"}, {"connections", "connections"},
 				{"max-logins", "max_logins"}, {"max-logins-per-identity", "max_logins_per_identity"},
-				{"max-ttl", "max_ttl_seconds"}, {"act-as-group", "act_as_group"},
+				{"max-ttl", "max_ttl_seconds"}, {"act-as-group", "act_as_group"}, {"server-id", "server_id"},
+				{"allow-cleartext-password", "allow_cleartext_password"},
 			} {
 				if cmd.Flags().Changed(pair[0]) {
 					req.Update = append(req.Update, pair[1])
@@ -184,6 +196,9 @@ server that it was given for. If it has been rotated, set a new one in the datab
 			d.Name, d.TtlSeconds = args[0], int64(ttl/time.Second)
 			if cmd.Flags().Changed("act-as-group") {
 				d.ActAsGroup = &actAsGroup
+			}
+			if cmd.Flags().Changed("allow-cleartext-password") {
+				d.AllowCleartextPassword = &cleartext
 			}
 			if d.MaxTtlSeconds, err = maxTTLSeconds(maxTTL); err != nil {
 				return err
@@ -209,6 +224,8 @@ server that it was given for. If it has been rotated, set a new one in the datab
 	f.StringVar(&passwordFile, "password-file", "",
 		"the `file` with the management account's new password; - is standard input")
 	f.StringVar(&caFile, "ca-file", "", "the `file` with the server's CAs; empty for the members' system roots")
+	f.StringVar(&d.ServerId, "server-id", "", "the `SPIFFE-ID` that the server must have, if it presents an SVID")
+	f.BoolVar(&cleartext, "allow-cleartext-password", false, cleartextUsage)
 	f.BoolVar(&d.NoTls, "no-tls", false, "connect without TLS; --no-tls=false turns TLS on")
 	f.DurationVar(&ttl, "ttl", 0, "how long a login lasts unless it is extended")
 	f.DurationVar(&maxTTL, "max-ttl", 0, maxTTLUsage)
@@ -217,7 +234,7 @@ server that it was given for. If it has been rotated, set a new one in the datab
 	f.Int32Var(&d.MaxLoginsPerIdentity, "max-logins-per-identity", 0, "how many logins a SPIFFE ID may have")
 	f.BoolVar(&req.Moved, "moved", false, "the new address is the same server, with its logins")
 	f.BoolVar(&req.SkipLoginTest, "skip-login-test", false, skipLoginTestUsage)
-	cli.AllowClearing(cmd, "ca-file")
+	cli.AllowClearing(cmd, "ca-file", "server-id")
 	return cmd
 }
 

@@ -171,6 +171,7 @@ func (l *List) Silent(r *Replacement) (all []Status) {
 	if r.Old.Kind != identity.AuthorityX509 {
 		return all
 	}
+	all = append(all, l.judgeCopies(r)...)
 	if !r.Compromised {
 		all = append(all, l.ChainLimits(r.Old, r.Now)...)
 	}

@@ -85,6 +85,8 @@ type Settings struct {
 	OIDCFetchTime time.Duration
 	Kubelets      string // the kube cluster whose kubelets request their pods' certificates; empty: there is none
 	KeyInToken    bool   // the next X.509 authority's key is in a PKCS#11 token
+	// CAFiles reads the files of CA certificates, by the settings that name them; nil: there are none.
+	CAFiles func() map[string][]byte
 }
 
 // Entries is the part of the replicated state that names the downstream clusters.
@@ -116,6 +118,11 @@ type List struct {
 	StartedAt func() time.Time
 	// CompleteJoins is that of kubejoin.Service; nil: "kube join" needs no flags.
 	CompleteJoins func(string) string
+	// Databases is databases.Service.RootCopies; nil: there are none.
+	Databases func(fresh *identity.Authority) []Copy
+	Providers func() []identity.Provider // nil: there are none
+	// KubeconfigRoots is kube.RootsOf, and needs Records; nil: the clusters' certificates are not listed.
+	KubeconfigRoots func(kubeconfig string) []byte
 }
 
 // Downstreams returns the IDs of the downstream clusters, and whether it has left one out because its entry expired.

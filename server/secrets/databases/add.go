@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/change/effects"
+	"countersign.io/countersign/store/featurelevel"
 	"countersign.io/countersign/store/txn"
 )
 
@@ -24,7 +25,8 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 	name, c := in.GetName(), &settings{
 		Target: dblogin.Target{
 			Engine: in.GetEngine(), Address: in.GetAddress(), Database: in.GetDatabase(), User: in.GetUser(),
-			Group: in.GetGroup(), CA: in.GetCa(), NoTLS: in.GetNoTls(),
+			Group: in.GetGroup(), CA: in.GetCa(), NoTLS: in.GetNoTls(), ServerID: in.GetServerId(),
+			NoCleartext: !in.GetAllowCleartextPassword(),
 		},
 		Password: string(req.Password), TTL: time.Duration(min(max(in.GetTtlSeconds(), -1), 1<<32)) * time.Second,
 		Connections: int(in.GetConnections()), MaxLogins: int(in.GetMaxLogins()),
@@ -41,8 +43,8 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 		if c, err = old.updated(c, req.Update); err != nil {
 			return nil, err
 		}
-	} else if old != nil && in.ActAsGroup == nil {
-		c.ActAsGroup = old.ActAsGroup
+	} else if old != nil {
+		c.keepChoices(old, in)
 	}
 	c.fillDefaults()
 	if err := c.check(); err != nil {
@@ -63,6 +65,9 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 		c.version = old.version
 	}
 	if err := s.checkMove(name, old, c, req.Moved); err != nil {
+		return nil, err
+	}
+	if err := s.prepareServerChecks(old, c); err != nil {
 		return nil, err
 	}
 	if txn.InTrial(ctx) { // the test below would create a login
@@ -106,12 +111,51 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 			return nil, err
 		}
 	}
+	c.Identified = c.Identified || c.NeedsID // the test has seen the server
 	if err := s.save(ctx, name, c); err != nil {
 		return nil, err
 	}
 	out := s.describe(name)
 	out.Warnings = slices.Concat(out.Warnings, warnings, cutOff)
 	return out, nil
+}
+
+// keepChoices takes from old what a replacement leaves out, but must not reset.
+func (c *settings) keepChoices(old *settings, in *adminv1.Database) {
+	if in.ActAsGroup == nil {
+		c.ActAsGroup = old.ActAsGroup
+	}
+	if in.AllowCleartextPassword == nil && c.Engine == old.Engine {
+		c.NoCleartext = old.NoCleartext
+	}
+	if c.ServerID == "" && !c.NoTLS {
+		c.ServerID = old.ServerID
+	}
+}
+
+// prepareServerChecks decides how the settings c, which replace old, or nil, verify their server.
+func (s *Service) prepareServerChecks(old, c *settings) error {
+	c.NoCleartext = c.NoCleartext && c.Engine == dblogin.PostgreSQL
+	switch {
+	case s.cfg.State.Level() < featurelevel.DatabaseIdentity && c.ServerID != "":
+		return fmt.Errorf("%w: --server-id needs feature level %d, because members of earlier releases would ignore "+
+			"it. Finish the upgrade first", identity.ErrPrecondition, featurelevel.DatabaseIdentity)
+	case s.cfg.State.Level() < featurelevel.DatabaseIdentity:
+		c.NoCleartext = false
+	case old == nil:
+		c.Identified = true
+	case c.Address != old.Address:
+		c.Identified, c.MovedAt = true, s.cfg.Now().UTC()
+	default:
+		c.Identified, c.MovedAt = old.Identified || !c.trustsAs(old), old.MovedAt
+	}
+	return s.resolveTrust(c)
+}
+
+// trustsAs reports whether the settings accept the same servers as old.
+func (c *settings) trustsAs(old *settings) bool {
+	return c.Address == old.Address && certificatesOf(c.CA) == certificatesOf(old.CA) && c.NoTLS == old.NoTLS &&
+		c.ServerID == old.ServerID
 }
 
 // certificatesOf drops whatever else the text of a CA holds, because readers and workloads get it.
@@ -144,20 +188,28 @@ func (c *settings) updated(in *settings, fields []string) (*settings, error) {
 			out.PerIdentity = in.PerIdentity
 		case "act_as_group":
 			out.ActAsGroup = in.ActAsGroup
+		case "server_id":
+			out.ServerID = in.ServerID
+		case "allow_cleartext_password":
+			out.NoCleartext = in.NoCleartext
 		case "password":
 			out.Password = in.Password // an empty one fails the check
 		default:
 			return nil, fmt.Errorf("%w: the field %.40q cannot be updated", identity.ErrInvalid, field)
 		}
 	}
+	before := *c
+	if c.takesFirstID() { // it accepts any ID so far, so naming one only restricts it
+		before.ServerID = out.ServerID
+	}
 	switch {
 	case in.Password != "":
 		out.Password, out.Next, out.RotatedAt = in.Password, "", time.Time{}
-	case out.Address != c.Address || certificatesOf(out.CA) != certificatesOf(c.CA) || out.NoTLS != c.NoTLS:
+	case !out.trustsAs(&before), c.NoCleartext && !out.NoCleartext:
 		// Another server could ask for the password in cleartext, or relay the exchange and keep the session.
-		return nil, fmt.Errorf("%w: changing the address, CA or TLS mode requires the management account's password "+
-			"again. Pass it with --password-file. If Countersign has rotated the password, set a new one in the "+
-			"database first", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: changing the address, CA, TLS mode or server ID, or allowing a cleartext "+
+			"password, requires the management account's password again. Pass it with --password-file. If "+
+			"Countersign has rotated the password, set a new one in the database first", identity.ErrPrecondition)
 	}
 	return &out, nil
 }
@@ -176,7 +228,7 @@ func (s *Service) test(ctx context.Context, session Session, req *adminv1.AddDat
 	}
 	// An interrupted rotation may have set its password just before the lock was ours. Now it no longer can.
 	if old != nil && old.Next != "" && c.Next == "" {
-		if err := s.tryPassword(ctx, c.Target, c.Password); err != nil {
+		if err := s.tryPassword(ctx, c, c.Password); err != nil {
 			return nil, err
 		}
 	}

@@ -88,7 +88,10 @@ func (s *Service) describe(name string) *adminv1.Database {
 	out.Connections, out.MaxLogins = int32(c.Connections), int32(c.MaxLogins)
 	out.MaxLoginsPerIdentity = int32(c.PerIdentity)
 	out.MaxTtlSeconds = int64(c.maxAge() / time.Second)
-	out.ActAsGroup = new(c.ActAsGroup)
+	out.ActAsGroup, out.ServerId, out.FollowsRoots = new(c.ActAsGroup), c.ServerID, c.trust.follows
+	if c.Engine == dblogin.PostgreSQL && !c.NoTLS {
+		out.AllowCleartextPassword = new(!c.NoCleartext)
+	}
 	if !c.RotatedAt.IsZero() {
 		out.RotatedAt = timestamppb.New(c.RotatedAt)
 	}
@@ -213,6 +216,7 @@ func (s *Service) examineRecords(ctx context.Context, x *checks.Report) {
 		}
 		s.examineWaiting(x, now)
 		s.examineLostExtensions(x, d.Name)
+		s.examineRoots(x, d.Name)
 		if stuck > 0 {
 			x.Put(finding.Finding{
 				Severity: checks.Error,

@@ -4,7 +4,8 @@
 // The leader marks the leases that must end (judge.go, endings.go). For each database it ends the marked ones
 // (sweep.go), and hands over what the others create (handover.go). It also recovers extensions that the cluster has
 // lost (lost.go), and finds logins that the database has lost (missing.go). The operators' calls are in add.go,
-// rotate.go, resume.go and admin.go, and the advice on a database's set-up is in inspect.go.
+// rotate.go, resume.go and admin.go, and the advice on a database's set-up is in inspect.go. A database that serves one
+// of our SVIDs follows our roots (roots.go).
 package databases
 
 import (
@@ -14,6 +15,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"countersign.io/countersign/attestor/kube"
@@ -120,6 +122,7 @@ type Service struct {
 	marked sync.Map      // the IDs of the leases whose ending Apply has seen, until they are deleted
 
 	renewals *renewals.Tracker
+	roots    atomic.Pointer[knownRoots] // see currentRoots
 
 	mu        sync.Mutex               // guards what follows
 	creating  map[string]chan struct{} // by database: a slot for each create or extension that is under way
@@ -178,8 +181,14 @@ type settings struct {
 	Changed bool `json:"changed,omitempty"`
 	// Harmless lists the changes after which Vault clients keep their logins.
 	Harmless []harmlessChange `json:"harmless,omitempty"`
+	// Identified says that ServerID is final, even if it is empty. Earlier releases stored no ID, so their records take
+	// the first one that a member sees. It needs level 11.
+	Identified bool `json:"identified,omitempty"`
+	// MovedAt is when the address last changed. It needs level 11.
+	MovedAt time.Time `json:"moved_at,omitzero"`
 
 	version string // of the secret
+	trust   trust  // what CA stands for now
 }
 
 func (c *settings) fillDefaults() {
@@ -230,7 +239,7 @@ func (s *Service) load(name string) (*settings, error) {
 		return nil, fmt.Errorf("%w: the settings of database %s cannot be read, because the stored record is damaged "+
 			"or in an unknown format", identity.ErrPrecondition, name)
 	}
-	return c, nil
+	return c, s.resolveTrust(c)
 }
 
 // save stores the settings unless they have changed since they were loaded.
@@ -276,9 +285,13 @@ func (s *Service) usable(name string) (*secret.Database, *settings, error) {
 
 // open tries both passwords of a rotation, the old one first: if that has just been replaced, the new one works.
 func (s *Service) open(ctx context.Context, c *settings) (Session, error) {
-	session, err := s.cfg.Open(ctx, c.Target, c.Password)
+	session, err := s.cfg.Open(ctx, c.currentTarget(), c.Password)
+	if first, ok := errors.AsType[*dblogin.ServerIDError](err); ok && c.takesFirstID() {
+		c.ServerID = first.Got.String() // connect stores it, if the login succeeds
+		session, err = s.cfg.Open(ctx, c.currentTarget(), c.Password)
+	}
 	if errors.Is(err, dblogin.ErrPassword) && c.Next != "" {
-		session, err = s.cfg.Open(ctx, c.Target, c.Next)
+		session, err = s.cfg.Open(ctx, c.currentTarget(), c.Next)
 	}
 	if err != nil || !c.ActAsGroup {
 		return session, err
@@ -290,8 +303,8 @@ func (s *Service) open(ctx context.Context, c *settings) (Session, error) {
 	return session, nil
 }
 
-func (s *Service) tryPassword(ctx context.Context, t dblogin.Target, password string) error {
-	session, err := s.cfg.Open(ctx, t, password)
+func (s *Service) tryPassword(ctx context.Context, c *settings, password string) error {
+	session, err := s.cfg.Open(ctx, c.currentTarget(), password)
 	if err == nil {
 		session.Close()
 	}
@@ -312,6 +325,7 @@ func (s *Service) connect(ctx context.Context, name string, c *settings) (Sessio
 	if !probe.Active(ctx) {
 		s.cfg.Probes.Accepted(dependencyID(name))
 	}
+	s.storeFirstID(ctx, name, c)
 	return session, nil
 }
 

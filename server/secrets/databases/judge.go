@@ -57,6 +57,9 @@ func (s *Service) Apply(changes []identity.Change) {
 		if c.Reset {
 			s.marked.Clear()
 		}
+		if c.Bundle { // the field ca of the logins may have changed
+			s.cfg.Secrets.Apply([]identity.Change{{Secret: secret.DatabasePrefix}})
+		}
 		if c.Database == "" {
 			continue
 		}

@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/secrets"
@@ -117,9 +118,15 @@ func (s *Service) Login(ctx context.Context, g secrets.Grant, have string) (*sec
 			refreshAt = renewBy(l, c)
 		}
 	}
+	var ca string
+	if value == nil {
+		if ca, err = s.updateCA(ctx, g, l); err != nil { // the login still counts, so the agent only asks again sooner
+			refreshAt = times.Earlier(refreshAt, s.cfg.Now().Add(retryMost))
+		}
+	}
 	return &secretv1.Secret{
 		Name: g.Name, Version: l.Revision, Id: l.ID, Value: value, CreatedAt: timestamppb.New(l.CreatedAt),
-		ExpiresAt: timestamppb.New(l.ExpiresAt), RefreshAt: timestamppb.New(refreshAt),
+		ExpiresAt: timestamppb.New(l.ExpiresAt), RefreshAt: timestamppb.New(refreshAt), Ca: ca,
 	}, value == nil, nil
 }
 
@@ -158,8 +165,8 @@ func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease)
 		"username": user, "password": password, "host": host, "port": port, "database": c.Database,
 		"url": c.URL(user, password),
 	}
-	if c.CA != "" {
-		fields["ca"] = c.CA
+	if c.trust.ca != "" {
+		fields[secret.CAField] = c.trust.ca
 	}
 	value, err := json.Marshal(fields)
 	return l, value, err
@@ -192,7 +199,7 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 	if err != nil {
 		return nil, err
 	}
-	l.ID = s.newID(l.Database, c)
+	l.ID, l.Roots = s.newID(l.Database, c), c.trust.sequence
 	// 1. Connect and claim the login. A database that is down thus costs no lease.
 	session, err := s.connect(ctx, l.Database, c)
 	if err != nil {
@@ -220,7 +227,7 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 	}
 	// 3. Check again, because this member now has every write before the lease. Then make the login.
 	now, err := s.admit(l, replacement)
-	if err == nil && (now.Target != c.Target || now.ActAsGroup != c.ActAsGroup) {
+	if err == nil && (now.stamp() != c.stamp() || now.User != c.User) {
 		err = fmt.Errorf("%w: the settings of database %s have just changed. Try again",
 			identity.ErrUnavailable, l.Database)
 	}

@@ -39,8 +39,8 @@ func (s *Service) RotateDatabase(ctx context.Context, req *adminv1.DatabaseReque
 	}
 	// 3. Set it, and see that it works. Only then forget the old one.
 	if err = session.SetPassword(ctx, c.Next); err == nil {
-		err = s.tryPassword(ctx, c.Target, c.Next)
-	} else if session.Lock(ctx) == nil && s.tryPassword(ctx, c.Target, c.Password) == nil {
+		err = s.tryPassword(ctx, c, c.Next)
+	} else if session.Lock(ctx) == nil && s.tryPassword(ctx, c, c.Password) == nil {
 		// The session still answers, so the statement is over, and it has changed nothing.
 		if c.Next = ""; s.save(ctx, name, c) == nil {
 			return nil, failed(name, fmt.Errorf("%w. The rotation was cancelled, and the password is unchanged", err))

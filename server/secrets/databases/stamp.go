@@ -12,7 +12,7 @@ import (
 
 // A login is a copy of its database's settings: its value has the address and the CA, and its role has the limit of
 // connections. An agent's login is therefore extended only while those settings are still current. changes.go has the
-// exceptions for Vault clients.
+// exceptions for Vault clients. The stamp covers the CA file as it was given, so a rotation of our roots changes none.
 //
 // The end of a lease's ID is a stamp, which is a hash of the settings that the login was made with. The ID is the one
 // place that needs no new feature level, and that survives when a 0.5.0 member rewrites the lease or the settings. The
@@ -32,6 +32,7 @@ func (c *settings) stamp() string {
 	login.User, login.Password, login.Next, login.RotatedAt = "", "", "", time.Time{} // the management account
 	login.TTL, login.MaxTTL = 0, 0                                                    // each extension applies these
 	login.MaxLogins, login.PerIdentity, login.Changed, login.Harmless = 0, 0, false, nil
+	login.ServerID, login.NoCleartext, login.Identified, login.MovedAt = "", false, false, time.Time{}
 	login.CA = certificatesOf(c.CA) // earlier releases stored other text too, which any update drops
 	raw, _ := json.Marshal(login)   // only a time could fail, and that is zero
 	sum := sha256.Sum256(raw)

@@ -174,7 +174,7 @@ func TestSettingsSamples(t *testing.T) {
 	unstamped := &secret.Lease{ID: "abcdefghijklmnopqrstuvwxyz"}
 	for file, outdated := range map[string]bool{
 		"settings.json": false, "settings-changed.json": true, "settings-level7.json": false,
-		"settings-harmless.json": true,
+		"settings-harmless.json": true, "settings-level11.json": false,
 	} {
 		sample, err := os.ReadFile("testdata/" + file)
 		if err != nil {

@@ -59,6 +59,7 @@ type server struct {
 	down     bool
 	logins   map[string]bool // whether each has its rights
 	tried    []string        // passwords
+	svid     string          // the SPIFFE ID that it presents, if any
 
 	owner      string // the login that cannot be retired
 	extendedTo time.Time
@@ -234,6 +235,9 @@ func (w *world) open(_ context.Context, t dblogin.Target, password string) (Sess
 	s := &session{w: w}
 	return s, w.step("open", func() error {
 		s.server = w.servers[t.Address]
+		if s.svid != "" && s.svid != t.ServerID && (t.NeedsID || t.ServerID != "") {
+			return &dblogin.ServerIDError{Got: spiffeid.RequireFromString(s.svid), Want: t.ServerID}
+		}
 		s.tried = append(s.tried, password)
 		switch {
 		case s.down:

@@ -48,7 +48,8 @@ var Kinds = []Kind{
 		"damaged, expired or soon expiring certificates on a member's ports and in its files"},
 	{"rotation", "countersign bundle status",
 		"a rotation that is stuck, has waited for half an hour, or needs you to install a root; clients that " +
-			"may still trust a tainted key; a CA pin that will stop working; " +
+			"may still trust a tainted key; a CA pin that will stop working; records and settings with a copy of the " +
+			"root that a rotation does not update; " +
 			"members that see different roots of the upstream CA; entries and federated trust domains that a new " +
 			"chain or a banned root shuts out"},
 	{"migration", "countersign migrate spire status", "an unfinished migration from SPIRE"},

@@ -112,7 +112,7 @@ func (c *Client) watch(ctx context.Context, req *secretv1.WatchRequest, logins m
 	send func(secrets.State)) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	req.Have, req.CallsHold = map[string]string{}, c.callsHold
+	req.Have, req.CallsHold, req.MergesCa = map[string]string{}, c.callsHold, true
 	for name, login := range logins {
 		req.Have[name] = login.Id
 	}
@@ -133,7 +133,9 @@ func (c *Client) watch(ctx context.Context, req *secretv1.WatchRequest, logins m
 				return fmt.Errorf("%w: the agent's update did not include the database credentials. They are "+
 					"requested again automatically", identity.ErrUnavailable)
 			}
-			u.Secret.Value, st.Secret = st.Secret.Value, u.Secret // it may have been extended
+			selector, _ := secrets.ParseSelector(u.Name) // the agent has accepted it
+			u.Secret.Value = selector.WithCA(st.Secret.Value, u.Secret.Ca)
+			st.Secret, logins[u.Name] = u.Secret, u.Secret // it may have been extended
 		case u.Secret != nil && strings.HasPrefix(u.Name, secret.DatabasePrefix):
 			logins[u.Name] = u.Secret
 		}

@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secrettemplate"
 	"countersign.io/countersign/workloadapi/secrets"
 )
@@ -41,8 +42,10 @@ func (r *receipts) current() map[string]string {
 func (s *Supply) uses() []*secretv1.Use {
 	all := s.env.Request().Uses
 	for _, use := range all {
-		// The other encodings leave no NUL byte, so any value fits into a variable.
-		use.Variable = use.Encoding == "" || use.Encoding == secrettemplate.Raw
+		// The other encodings leave no NUL byte, so any value fits into a variable. For a login, the agent must know
+		// in any case that the program cannot get a new CA.
+		use.Variable = use.Encoding == "" || use.Encoding == secrettemplate.Raw ||
+			strings.HasPrefix(use.Name, secret.DatabasePrefix)
 	}
 	return append(all, s.folder.Request().Uses...)
 }

@@ -142,6 +142,16 @@ func (s *Supply) noteChanges(ctx context.Context) (urgent map[*reaction]string) 
 			continue
 		}
 
+		// New certificates come to all replicas at once, so stopping for them would take the whole service down. The
+		// login still works, and most clients read the file for each connection.
+		if had && has && r.action == actionExit && differsOnlyInCA(it, old, value) {
+			if i < len(s.inEnv) {
+				s.log.Warn("a login's field ca has changed, but the program's environment has the old value. Restart "+
+					"the program, or use --secret-file", "secret", it.Name, "variable", variableOf(it))
+			}
+			continue
+		}
+
 		// A template can use one secret many times, and can still be incomplete because it lacks another.
 		_, hadOutput := was[outputOf(it)]
 		_, hasOutput := now[outputOf(it)]

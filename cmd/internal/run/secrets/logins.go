@@ -1,6 +1,7 @@
 package secrets
 
 import (
+	"bytes"
 	"errors"
 	"slices"
 	"strings"
@@ -66,4 +67,10 @@ func (s *Supply) stopWithLogins() time.Duration {
 		}
 	}
 	return wait
+}
+
+// differsOnlyInCA reports whether two values of an item would be equal if its login had kept its certificates.
+func differsOnlyInCA(it secrets.Item, a, b []byte) bool {
+	const same = "-"
+	return strings.HasPrefix(it.Name, secret.DatabasePrefix) && bytes.Equal(it.WithCA(a, same), it.WithCA(b, same))
 }
