@@ -5,6 +5,7 @@ package drill
 import (
 	"crypto/rand"
 	"fmt"
+	"strings"
 )
 
 func (d *drill) saveBackup(m *machine) string {
@@ -75,6 +76,9 @@ func (d *drill) restore() {
 	if d.plan.has("database") {
 		d.checkReports("database resume")
 		m.follow("databases/database-operations: database resume")
+		if strings.Contains(m.query("countersign database list"), "stock") {
+			m.follow("databases/database-operations: database resume", "shop", "stock")
+		}
 	}
 	for _, other := range lost[1:] {
 		d.addMember(other.name, m)

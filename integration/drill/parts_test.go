@@ -166,11 +166,8 @@ func (d *drill) installDatabase() {
 	db.write("/etc/web.pem", certificate)
 	db.writePrivate("/etc/web.key", d.safe["/etc/countersign/web.key"], "shop")
 	db.serve("database", "shop", "/packages/postgresql")
-	d.await("PostgreSQL has started", db.succeeds("pg_isready -h /tmp"))
 	help, _, _ := strings.Cut(ca.follow("databases/mysql: database add --help"), "In MariaDB")
-	db.write("/tmp/roles.sql", strings.Join(regexp.MustCompile(`(?m)^  [A-Z]+ .*;`).FindAllString(help, -1), "\n"))
-	db.run(`psql -h /tmp -U shop postgres -v ON_ERROR_STOP=1 -f roles.sql ` +
-		`-c "ALTER ROLE countersign PASSWORD 'first'" -c 'CREATE DATABASE shop OWNER shop_app'`)
+	prepareDatabase(db, "shop", help)
 
 	ca.write("/tmp/db-ca.pem", certificate)
 	ca.writePrivate("/tmp/password", "first", "root")
@@ -196,6 +193,42 @@ func (d *drill) installDatabase() {
 	d.addFlow("pg_dump", "shop", "/packages/app job "+withLogin("dump"), api, db)
 	api.write("/etc/web.pem", certificate)
 	d.addFlow("vault", "shop", "/packages/app vault https://ca.example.org:8200 /etc/web.pem", api, db)
+	if d.manual.says(serverIDFlag) {
+		d.installDatabaseWithSVID(ca, help)
+	}
+}
+
+const serverIDFlag = "databases/database-logins: --server-id spiffe"
+
+// installDatabaseWithSVID starts a second PostgreSQL, on api-1, whose certificate is an SVID. One program uses it.
+func (d *drill) installDatabaseWithSVID(ca *machine, help string) {
+	api := d.machines["api-1"]
+	api.query("useradd --system stock; install -d -o stock /run/db /var/lib/db")
+	ca.run("countersign entry create -s agent:label:role:api-1 -s unix:user:stock --dns api-1.example.org --id " +
+		"spiffe://example.org/db")
+	api.write("/etc/db-files.yaml", d.manual.block("consumers/servers: pid_file: /var/lib/db/pid}",
+		"owner: postgres", "owner: stock"))
+	api.serve("database-files", "stock", "countersign-agent files -c /etc/db-files.yaml")
+	d.await("the database has its SVID", api.succeeds("test -s /run/db/joined.pem"))
+	api.serve("database", "stock", "/packages/postgresql -c external_pid_file=/var/lib/db/pid "+
+		"-c ssl_cert_file=/run/db/joined.pem -c ssl_key_file=/run/db/joined.pem")
+	prepareDatabase(api, "stock", help)
+
+	ca.run("countersign bundle show --format pem > db-roots.pem")
+	ca.run(d.manual.command("databases/database-logins: database add shop", "add shop", "add stock",
+		"db.example.org", "api-1.example.org", "db-ca.pem", "db-roots.pem") +
+		" --ttl 3m " + d.manual.command(serverIDFlag))
+	ca.follow("databases/database-logins: policy set database/shop", "database/shop", "database/stock")
+	d.addFlow("stock", "shop", "countersign-agent exec --secret database/stock#url=DATABASE_URL --secret-file "+
+		"database/stock#ca=PGSSLROOTCERT --on-change exit -- /packages/app query", api)
+}
+
+// prepareDatabase runs the statements in the help of database add, as the superuser.
+func prepareDatabase(m *machine, superuser, help string) {
+	m.d.await("PostgreSQL has started", m.succeeds("pg_isready -h /tmp"))
+	m.write("/tmp/roles.sql", strings.Join(regexp.MustCompile(`(?m)^  [A-Z]+ .*;`).FindAllString(help, -1), "\n"))
+	m.run(`psql -h /tmp -U ` + superuser + ` postgres -v ON_ERROR_STOP=1 -f roles.sql ` +
+		`-c "ALTER ROLE countersign PASSWORD 'first'" -c 'CREATE DATABASE shop OWNER shop_app'`)
 }
 
 // installACMEHost runs the printed set-up for certbot on a host with nginx. A workload calls it by mutual TLS.
