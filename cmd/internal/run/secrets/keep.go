@@ -47,6 +47,7 @@ func (s *Supply) keep(ctx context.Context, states <-chan secrets.State) {
 		nextSync := s.syncFiles(ctx)
 		nextReaction := s.react(ctx)
 		s.noteGivenVersions()
+		s.reportMissing(true)
 		timer.Reset(min(nextExpiry, nextSync, nextReaction, s.stopWithLogins()))
 	}
 }
@@ -88,6 +89,7 @@ func (s *Supply) syncFiles(ctx context.Context) time.Duration {
 	}
 
 	wait, err := s.folder.Sync()
+	s.reportWrite(err)
 	switch {
 	case err != nil && time.Since(s.writeFailureLogged) >= writeFailureNotice:
 		s.log.Error("the secrets' files are out of date: trying again", "error", err)
