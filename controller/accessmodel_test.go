@@ -29,8 +29,10 @@ type modelWorld struct {
 	identityAsks, spiffeAsks []any
 }
 
+var modelFlags = accessmodel.NewFlags()
+
 func TestAccessModel(t *testing.T) {
-	accessmodel.Run(t, 3, func(t *testing.T, m *accessmodel.Model) func() {
+	accessmodel.Run(t, modelFlags, 3, func(t *testing.T, m *accessmodel.Model) func() {
 		m.Resources = true
 		w := &modelWorld{spireWorld: newSPIREWorld(t), m: m}
 		cfg := w.ids.cfg

@@ -68,6 +68,7 @@ func TestDeniesCountForUnknownNames(t *testing.T) {
 	expect("unix:gid:7 unix:user:?", "shop/a shop/b shop/d")
 	expect("unix:gid:7 unix:user:ann unix:supplementary_group:?", all)
 
-	w.State.Must(servertest.ErrOf(w.Admin(t).DeleteEntry(t.Context(), &adminv1.NameRequest{Name: contractors.Id})))
+	w.State.Must(servertest.ErrOf(w.Admin(t).DeleteEntry(world.Accepting(t.Context(), "id-changed"),
+		&adminv1.NameRequest{Name: contractors.Id})))
 	expect("unix:group:?", all)
 }

@@ -6,5 +6,7 @@ import (
 	"countersign.io/countersign/server/servertest/accessmodel"
 )
 
+var modelFlags = accessmodel.NewFlags()
+
 // Package controller runs the same model with Kubernetes resources.
-func TestAccessModel(t *testing.T) { accessmodel.Run(t, 6, nil) }
+func TestAccessModel(t *testing.T) { accessmodel.Run(t, modelFlags, 6, nil) }

@@ -23,10 +23,19 @@ import (
 
 const steps = 120 // of one seed
 
-var (
-	searchFor = flag.Duration("model.for", 0, "try random seeds of the access model for this long")
-	onlySeed  = flag.Uint64("model.seed", 0, "try only this seed of the access model")
-)
+// Flags choose the seeds.
+type Flags struct {
+	searchFor *time.Duration
+	onlySeed  *uint64
+}
+
+// NewFlags registers the flags. A test file calls it once, for a package variable.
+func NewFlags() Flags {
+	return Flags{
+		searchFor: flag.Duration("model.for", 0, "try random seeds of the access model for this long"),
+		onlySeed:  flag.Uint64("model.seed", 0, "try only this seed of the access model"),
+	}
+}
 
 // Model is a member with the clusters c1 and west, and the random source of one seed.
 type Model struct {
@@ -47,7 +56,7 @@ type Model struct {
 }
 
 // Run tries the first seeds, or those that the flags ask for. start may return a further kind of step.
-func Run(t *testing.T, seeds uint64, start func(*testing.T, *Model) (step func())) {
+func Run(t *testing.T, flags Flags, seeds uint64, start func(*testing.T, *Model) (step func())) {
 	try := func(seed uint64) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			m := newModel(t, seed)
@@ -62,10 +71,10 @@ func Run(t *testing.T, seeds uint64, start func(*testing.T, *Model) (step func()
 	}
 
 	switch {
-	case *onlySeed != 0:
-		try(*onlySeed)
-	case *searchFor != 0:
-		for end := time.Now().Add(*searchFor); time.Now().Before(end) && !t.Failed(); {
+	case *flags.onlySeed != 0:
+		try(*flags.onlySeed)
+	case *flags.searchFor != 0:
+		for end := time.Now().Add(*flags.searchFor); time.Now().Before(end) && !t.Failed(); {
 			try(rand.Uint64())
 		}
 	default:
