@@ -66,7 +66,7 @@ func (p *parser) path(at *yaml.Node, path string, n *yaml.Node) {
 		return
 	}
 	// An answer of Vault is one secret, whatever its fields are.
-	if !isAnswer && !p.Nested && mayBeFolder(path, data) {
+	if !isAnswer && !p.Nested && mayBeFolder(data) {
 		p.bad(at, "%s has fields that are objects, so it may be a directory in a nested export. Export each secret "+
 			"under its full path (docs/secrets/secrets.md#export-secrets-from-vault). If it really is one secret, add "+
 			"--accept %s", name, warning.NestedSecret)
@@ -98,15 +98,14 @@ func (p *parser) path(at *yaml.Node, path string, n *yaml.Node) {
 
 // mayBeFolder reports whether the objects among a secret's fields may be other secrets, which the policies for their
 // own names would no longer cover. In Vault a path can be both a secret and a directory, so a plain field beside them
-// proves nothing. Only a path with a slash shows that the export spells directories out, and does not nest them.
-func mayBeFolder(path string, data *yaml.Node) bool {
-	var hasObject, hasPlain bool
+// proves nothing. Nor does a slash in the path, because an export may nest everything below "kv/shop".
+func mayBeFolder(data *yaml.Node) bool {
 	for _, value := range pairs(data) {
-		hasObject = hasObject || value.Kind == yaml.MappingNode
-		hasPlain = hasPlain || value.Kind != yaml.MappingNode
+		if value.Kind == yaml.MappingNode {
+			return true
+		}
 	}
-	isFullPath := strings.Contains(path, "/")
-	return hasObject && !(hasPlain && isFullPath)
+	return false
 }
 
 // metadata returns when the version in an answer expires, and whether to import it. It notes what is not kept.
