@@ -228,8 +228,9 @@ func (a *Attestor) collect(ctx context.Context, p *Peer) (*Workload, error) {
 		return nil, err
 	}
 	var groups []uint32
+	var omittedGroups bool
 	if a.cfg.SupplementaryGroups && place.PodUID == "" && len(ofContainer) == 0 {
-		if groups, err = a.supplementaryGroups(p); err != nil {
+		if groups, omittedGroups, err = a.supplementaryGroups(p); err != nil {
 			return nil, err
 		}
 	}
@@ -258,7 +259,11 @@ func (a *Attestor) collect(ctx context.Context, p *Peer) (*Workload, error) {
 	if a.cfg.PodContainers {
 		w.Evidence.ContainerID = place.ContainerID
 	}
-	w.Evidence.Selectors = identity.SortSelectors(append(a.selectors(p, place, seen), ofContainer...))
+	selectors := append(a.selectors(p, place, seen), ofContainer...)
+	if omittedGroups {
+		selectors = append(selectors, identity.OmittedGroups)
+	}
+	w.Evidence.Selectors = identity.SortSelectors(selectors)
 	w.Key = workloadKey(w)
 	return w, nil
 }

@@ -10,26 +10,26 @@ import (
 // maxGroups is how many supplementary groups fit among a process's selectors, each with its number and its name.
 const maxGroups = 28
 
-// supplementaryGroups returns the groups of a plain process, or none if they cannot be reported. A container has
-// none, because its image would choose them.
-func (a *Attestor) supplementaryGroups(p *Peer) ([]uint32, error) {
+// supplementaryGroups returns the groups of a plain process, and whether some or all cannot be reported. A container
+// has none, because its image would choose them.
+func (a *Attestor) supplementaryGroups(p *Peer) (groups []uint32, omitted bool, err error) {
 	if inContainer, err := inOtherContainer(p); inContainer || err != nil {
-		return nil, err
+		return nil, false, err
 	}
 	p.mu.RLock()
 	status, err := p.readFile("status")
 	p.mu.RUnlock()
 	if err != nil {
-		return nil, err
+		return nil, false, err
 	}
-	groups, err := parseStatusGroups(status, p.uid, p.gid)
+	groups, err = parseStatusGroups(status, p.uid, p.gid)
 	if err != nil {
 		a.warnings.Do(func() {
 			a.cfg.Log.Warn("cannot provide all selectors for a process's supplementary groups",
 				"pid", p.pid, "uid", p.uid, "reported", len(groups), "error", err)
 		})
 	}
-	return groups, nil
+	return groups, err != nil, nil
 }
 
 // parseStatusGroups reads the line Groups of /proc/PID/status. The process must still have the user and group that it

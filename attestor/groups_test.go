@@ -33,7 +33,7 @@ func TestParseStatusGroups(t *testing.T) {
 			t.Errorf("%+v: got %v, %v", c, got, err)
 		}
 	}
-	const others = 7 // user and group by number and name, path, hash and unit
+	const others = 8 // user and group by number and name, path, hash, unit, and the mark for omitted groups
 	if 2*maxGroups+others > identity.MaxSelectors {
 		t.Error("the groups do not fit among a workload's selectors")
 	}
@@ -48,4 +48,21 @@ func FuzzParseStatusGroups(f *testing.F) {
 			t.Fatalf("got %v, %v", got, err)
 		}
 	})
+}
+
+func TestOmittedGroupsAreMarked(t *testing.T) {
+	a := newAttestor(t, Config{SupplementaryGroups: true})
+	for _, changedUser := range []bool{false, true} {
+		p := startCaller(t, callerOptions{}).peer()
+		if changedUser {
+			p.uid++
+		}
+		w, err := a.Attest(t.Context(), p)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if slices.Contains(w.Evidence.Selectors, identity.OmittedGroups) != changedUser {
+			t.Errorf("selectors = %q, want the mark for omitted groups: %t", w.Evidence.Selectors, changedUser)
+		}
+	}
 }

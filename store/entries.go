@@ -70,8 +70,8 @@ func (s *Store) Match(sel []identity.Selector) []*identity.Entry {
 	return s.dropExcluded(entryset.OldestFirst(found), sel)
 }
 
-// MatchUnknownNames returns the entries that need the name of a user or a group, and that may match a process with
-// these selectors (sorted), some of whose names are identity.UnknownName. Expired ones are among them, as for Match.
+// MatchUnknownNames returns the entries that need something that may be unknown, and that may match a process with
+// these selectors (sorted), some of which are marks for the unknown. Expired ones are among them, as for Match.
 func (s *Store) MatchUnknownNames(sel []identity.Selector) []*identity.Entry {
 	s.mu.RLock()
 	found := s.view.entries.MatchUnknownNames(sel)

@@ -24,9 +24,10 @@ func TestDeniesCountForUnknownNames(t *testing.T) {
 	entry("/interns", "unix:supplementary_group:interns", "unix:path:/bin/sh")
 	entry("/user/{unix:user}", "unix:gid:7")
 	entry("/staff", "unix:group:staff")
+	entry("/guests", "unix:supplementary_gid:99")
 	for _, policy := range []string{
 		"shop/a /contractors read,list deny", "shop/b /interns read deny", "shop/c /user/temp read deny",
-		"shop/d /contractors write deny", "pay/ /staff read",
+		"shop/d /contractors write deny", "pay/ /staff read", "shop/d /guests read deny",
 	} {
 		w.Policy(policy)
 	}
@@ -67,6 +68,8 @@ func TestDeniesCountForUnknownNames(t *testing.T) {
 	expect("unix:supplementary_group:? unix:supplementary_group:a unix:path:/bin/sh", "shop/a shop/c shop/d")
 	expect("unix:gid:7 unix:user:?", "shop/a shop/b shop/d")
 	expect("unix:gid:7 unix:user:ann unix:supplementary_group:?", all)
+	expect("unix:supplementary_group:(omitted)", "shop/a shop/b shop/c")
+	expect("unix:supplementary_group:(omitted) unix:path:/bin/sh", "shop/a shop/c")
 
 	w.State.Must(servertest.ErrOf(w.Admin(t).DeleteEntry(world.Accepting(t.Context(), "id-changed"),
 		&adminv1.NameRequest{Name: contractors.Id})))

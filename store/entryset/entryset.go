@@ -19,7 +19,7 @@ type Set struct {
 	tree  *node
 	facts *factIndex
 	names *nameIndex
-	named *node // the entries that need the name of a user or a group, without the selectors for those names
+	named *node // the entries that need something that may be unknown, without the selectors for that
 }
 
 // New returns an empty set.
@@ -39,8 +39,8 @@ func (x *Set) Add(created uint64, e *identity.Entry) {
 	x.tree.insert(p, nil)
 	x.facts.insert(e)
 	x.names.insert(p)
-	if e.NeedsAccountName() {
-		x.named.insert(withoutAccountNames(e), nil)
+	if e.NeedsWhatMayBeUnknown() {
+		x.named.insert(certainPart(e), nil)
 	}
 }
 
@@ -55,8 +55,8 @@ func (x *Set) Remove(id string) *identity.Entry {
 	x.tree.remove(p)
 	x.facts.remove(e)
 	x.names.remove(p)
-	if e.NeedsAccountName() {
-		x.named.remove(withoutAccountNames(e))
+	if e.NeedsWhatMayBeUnknown() {
+		x.named.remove(certainPart(e))
 	}
 	return e
 }

@@ -6,19 +6,18 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// withoutAccountNames is an entry as Set.named has it.
-func withoutAccountNames(e *identity.Entry) Packed {
-	rest := slices.DeleteFunc(slices.Clone(e.Selectors), identity.Selector.IsAccountName)
+// certainPart is an entry as Set.named has it.
+func certainPart(e *identity.Entry) Packed {
+	rest := slices.DeleteFunc(slices.Clone(e.Selectors), identity.Selector.MayBeUnknown)
 	return pack(0, &identity.Entry{ID: e.ID, Selectors: rest})
 }
 
-// MatchUnknownNames returns the entries that need the name of a user or a group, and that match sel (sorted) if each
-// identity.UnknownName in it stands for any name. They are in no order.
+// MatchUnknownNames returns the entries that need something that may be unknown, and that match sel (sorted) if each
+// mark in it stands for all that it can. They are in no order.
 func (x *Set) MatchUnknownNames(sel []identity.Selector) (found []Packed) {
 	mayHave := func(p Packed) bool {
 		for s := range p.selectors() {
-			unknown := identity.Selector(s.Name() + ":" + identity.UnknownName)
-			if !slices.Contains(sel, s) && !slices.Contains(sel, unknown) {
+			if !slices.ContainsFunc(sel, func(has identity.Selector) bool { return has.MayStandFor(s) }) {
 				return false
 			}
 		}
