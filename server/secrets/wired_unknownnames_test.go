@@ -75,3 +75,41 @@ func TestDeniesCountForUnknownNames(t *testing.T) {
 		&adminv1.NameRequest{Name: contractors.Id})))
 	expect("unix:group:?", all)
 }
+
+// The SVIDs of a process without a name do not change with such an entry, so only this stream makes its agent ask.
+func TestWatcherWithUnknownNameHearsOfDenies(t *testing.T) {
+	w := world.NewSecretsWorld(t)
+	stream, err := w.Broker.Changes(servertest.Context(t))
+	w.State.Must(err)
+	evidence := world.UIDEvidence(1)
+	evidence.Selectors = append(evidence.Selectors, "unix:group:?")
+	expect := func(after string, want codes.Code) {
+		t.Helper()
+		told, err := stream.Recv()
+		if err != nil || !slices.Equal(told.Names, []string{"shop/a"}) {
+			t.Fatalf("after %s, the agent was told %v, %v, want shop/a", after, told, err)
+		}
+		resp, err := w.Broker.ReadSecret(t.Context(),
+			&secretv1.ReadSecretRequest{Evidence: evidence, Get: &secretv1.GetRequest{Name: "shop/a"}})
+		if err != nil || codes.Code(resp.Refused.GetCode()) != want {
+			t.Fatalf("after %s, the refusal is %v, %v, want %v", after, resp.GetRefused(), err, want)
+		}
+	}
+	entry := func(path, group string) *adminv1.Entry {
+		return w.CreateEntry(t, &adminv1.Entry{
+			SpiffeId: world.SecretsTD + path, Selectors: []string{"agent:id:" + w.Node.ID, "unix:group:" + group},
+		})
+	}
+	entry("/interns", "interns")
+	w.State.Must(stream.Send(&secretv1.ChangesRequest{Watch: []string{"shop/a"}}))
+	expect("the watch", codes.OK)
+
+	w.Policy("shop/ /contractors read deny")
+	expect("a deny without an entry", codes.OK)
+	contractors := entry("/contractors", "contractors")
+	expect("an entry for the denied ID", codes.PermissionDenied)
+	w.State.Must(servertest.ErrOf(w.Admin(t).DeleteEntry(t.Context(), &adminv1.NameRequest{Name: contractors.Id})))
+	expect("that entry's deletion", codes.OK)
+	w.Policy("shop/ /interns read deny")
+	expect("a deny for an existing entry", codes.PermissionDenied)
+}
