@@ -131,7 +131,7 @@ func RereadEvent(t identity.Traffic) Event {
 	return e
 }
 
-// OnceKey is the detail of a read or a reread through an agent, by a program that does not watch the secret.
+// OnceKey is the detail of a read or a reread by a workload that does not report which version it has.
 const OnceKey = "once"
 
 // ReportKey is the detail that identifies a reported record across members. If an answer was lost, two records may have

@@ -98,6 +98,7 @@ func (s *Service) ReadSecret(ctx context.Context,
 	} else {
 		p.Spent, p.Extend, p.OneOff = req.Spent, req.Extend, req.OneOff
 		p.CADigest, p.ReloadsCA = req.CaDigest, req.ReloadsCa
+		p.watches = !req.OneOff
 		err = s.readForAgent(ctx, p, req, resp)
 	}
 	if err == nil {

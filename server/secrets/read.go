@@ -72,7 +72,7 @@ func (s *Service) Read(ctx context.Context, p Principal, name string, version ui
 		return secretToWire(sealed), true, nil
 	}
 	details := audit.Details{versionDetail(sealed.Number)}
-	if p.OneOff {
+	if !p.watches {
 		details = append(details, audit.Detail{Key: audit.OnceKey, Value: "true"})
 	}
 	e, err := s.Record(ctx, g, audit.ReadSecret, details...)

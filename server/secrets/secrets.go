@@ -97,6 +97,7 @@ type Principal struct {
 	Still func() ([]string, error)
 
 	revision uint64 // of the state just before IDs were found; 0: they do not come from the state
+	watches  bool   // its agent or sidecar will report which version it has
 	// restriction is that of its token at the port for Vault's clients.
 	restriction vaultlogin.Restriction
 }

@@ -931,7 +931,8 @@ type SecretHolder struct {
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`   // as SecretUse.reader
 	Via   string                 `protobuf:"bytes,2,opt,name=via,proto3" json:"via,omitempty"` // as in SecretUse
 	// current: it has the newest version. old: it has another. silent: its agent has stopped reporting, and this is the
-	// last report. unknown: it has read the secret, but nothing reports what it has now.
+	// last report. unknown: it has read the secret, but nothing reports what it has now. Its version is then an old one
+	// that it has read without watching the secret, if there is one.
 	State         string `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`
 	Version       uint64 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"` // 0: unknown
 	Place         string `protobuf:"bytes,5,opt,name=place,proto3" json:"place,omitempty"`      // environment, file or watch; empty: unknown

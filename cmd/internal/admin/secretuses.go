@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -23,6 +24,7 @@ const confirmPause = time.Second
 
 func (a *admin) secretUses() *cobra.Command {
 	var since, wait time.Duration
+	var ignoreUnknown bool
 	cmd := a.namesSecret(&cobra.Command{
 		Use: "uses NAME", Short: "Show who has which version of a secret now, and who has read it",
 		Long: `Show who has which version of a secret now, and who has read it. The first table lists the holders that agents
@@ -32,13 +34,15 @@ report, however long ago they read the secret. A holder's state is one of these:
   old      It has another version, for example in its environment.
   silent   Its agent or sidecar has stopped reporting. The row shows the last report.
   unknown  It has read the secret within --since, but nothing reports what it has now, as with a Vault client.
+           If it has read an old version without watching the secret, the row shows that version.
 
 The second table adds up the reads in the audit logs of all members. If a part of the logs cannot be read, the command
 says so on standard error. The reads include those that an agent served from its memory, which it reports within two
 minutes.
 
 With --wait, the exit code is 0 once no known holder has an old version. It is 1 if the time runs out first, which also
-happens while a member or a known holder is silent. The command does not wait for unknown readers.`,
+happens while a member or a known holder is silent. It is also 1 if an unknown reader's row shows an old version,
+unless you give --ignore-unknown.`,
 		Example: "  countersign secret uses shop/db-password --since 24h\n" +
 			"  countersign secret uses shop/db-password --wait 10m",
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -47,7 +51,7 @@ happens while a member or a known holder is silent. The command does not wait fo
 			}
 			req := &adminv1.ListSecretUsesRequest{Name: args[0], Since: durationpb.New(since)}
 			if cmd.Flags().Changed("wait") {
-				return a.awaitNewestVersion(cmd, req, wait)
+				return a.awaitNewestVersion(cmd, req, wait, ignoreUnknown)
 			}
 
 			res, err := a.askUses(cmd, req)
@@ -64,6 +68,8 @@ happens while a member or a known holder is silent. The command does not wait fo
 		"how far back to look for reads and for disconnected sidecars")
 	cmd.Flags().DurationVar(&wait, "wait", 0,
 		"how long to wait until no known holder has an old version, such as 10m; 0: check once")
+	cmd.Flags().BoolVar(&ignoreUnknown, "ignore-unknown", false,
+		"let --wait succeed although an unknown reader has read an old version")
 	return cmd
 }
 
@@ -78,7 +84,8 @@ func (a *admin) askUses(cmd *cobra.Command,
 
 // awaitNewestVersion polls the members' memory, which is cheap. Once that shows no old holder, it asks again with the
 // audit logs, which name the agents that a restarted member has forgotten.
-func (a *admin) awaitNewestVersion(cmd *cobra.Command, full *adminv1.ListSecretUsesRequest, limit time.Duration) error {
+func (a *admin) awaitNewestVersion(cmd *cobra.Command, full *adminv1.ListSecretUsesRequest, limit time.Duration,
+	ignoreUnknown bool) error {
 	if secret.Reserved(full.Name) {
 		return fmt.Errorf("%w: --wait cannot be used with %q, because workloads hold no versions of database logins "+
 			"and transit keys", identity.ErrInvalid, full.Name)
@@ -114,11 +121,21 @@ func (a *admin) awaitNewestVersion(cmd *cobra.Command, full *adminv1.ListSecretU
 	if err := a.printUses(cmd, last); err != nil || problem != nil {
 		return cmp.Or(err, problem)
 	}
+	// No report will ever tell what these readers have, so waiting longer would change nothing.
+	if !ignoreUnknown && slices.ContainsFunc(last.Holders, hasReadOldVersion) {
+		return fmt.Errorf("%w: a program has read an old version of secret %q, and may still use it. Restart or check "+
+			"each reader whose row has the state \"unknown\" and a version, and then add --ignore-unknown",
+			identity.ErrPrecondition, full.Name)
+	}
 	if unknown := countHolders(last, secretcopy.Unknown); unknown > 0 {
 		warn(cmd, "it is unknown which version "+prose.Count(unknown, "reader has", "readers have")+
 			". Check the rows with the state \"unknown\" before you disable the old value")
 	}
 	return nil
+}
+
+func hasReadOldVersion(h *adminv1.SecretHolder) bool {
+	return h.State == secretcopy.Unknown && h.Version != 0
 }
 
 // whyNotRotated returns nil if every known holder has the newest version, and nobody who could know of others is

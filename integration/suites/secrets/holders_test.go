@@ -171,3 +171,20 @@ func TestRotationWaitsForJobs(t *testing.T) {
 	waitFails(b, "has been disconnected")
 	b.Sh("countersign secret uses shop/key --since 25s --wait 0")
 }
+
+// TestRotationFailsForAProgramThatReadOnce rotates a key that a service has read at its start.
+func TestRotationFailsForAProgramThatReadOnce(t *testing.T) {
+	t.Parallel()
+	b := harness.NewBroker(t, harness.Bin, 1, "")
+	b.Allow("shop/", "read")
+	b.Put("shop/key")
+	b.Sh("countersign-agent secret get shop/key")
+	b.Sh("countersign secret uses shop/key --wait 1m")
+
+	b.Put("shop/key")
+	waitFails(b, "has read an old version")
+	startHolder(b, "--secret-file shop/key=KEY")
+	wantHolders(b, "current 2 file")
+	waitFails(b, "has read an old version")
+	b.Sh("countersign secret uses shop/key --wait 1m --ignore-unknown")
+}

@@ -153,13 +153,22 @@ func (j *judge) addVia(via string, reports []*memberv1.AgentHoldings, reads []*a
 
 	// The members forget the reports when they restart. The audit log then still shows where the secret went.
 	// A holder does not account for a program of the same ID that read the secret once, and may still be running.
-	unknown := map[string]bool{}
+	unknown := map[string]*adminv1.SecretHolder{}
 	for _, u := range reads {
 		missing = missing || (isAgent && !v.complete && u.Last.AsTime().After(v.knownUntil))
 		accountedFor := listed[u.Reader] && !u.Once
-		if !accountedFor && !unknown[u.Reader] && !j.isComparison(u) {
-			j.holders = append(j.holders, &adminv1.SecretHolder{Id: u.Reader, Via: via, State: secretcopy.Unknown})
-			unknown[u.Reader] = true
+		if accountedFor || j.isComparison(u) {
+			continue
+		}
+
+		row := unknown[u.Reader]
+		if row == nil {
+			row = &adminv1.SecretHolder{Id: u.Reader, Via: via, State: secretcopy.Unknown}
+			unknown[u.Reader], j.holders = row, append(j.holders, row)
+		}
+		// A later read of the newest version proves nothing, because another process may have made it.
+		if u.Once && j.isOld(u) {
+			row.Version = max(row.Version, u.Version)
 		}
 	}
 
@@ -178,6 +187,16 @@ func (j *judge) addVia(via string, reports []*memberv1.AgentHoldings, reads []*a
 			j.sidecarLeftAt = v.leftAt
 		}
 	}
+}
+
+// isOld reports whether a use is of another version than the newest. The time counts too, because the numbers begin
+// again when a secret is destroyed and stored anew.
+func (j *judge) isOld(u *adminv1.SecretUse) bool {
+	if j.secret == nil {
+		return true
+	}
+	newest := j.secret.Newest()
+	return u.Version != newest.Number || u.First.AsTime().Before(newest.CreatedAt)
 }
 
 // isComparison reports whether a use is only the read with which "secret put" compares the version that it replaces.
@@ -273,11 +292,13 @@ func (j *judge) holder(via string, h *nodev1.HeldSecret) *adminv1.SecretHolder {
 	return row
 }
 
-// fill sorts and bounds the lists. Old holders come first, so a list that is cut still shows whether there is one.
+// fill sorts and bounds the lists. Old holders come first, and old readers lead the unknown ones, so a list that is cut
+// still shows whether there is one.
 func (j *judge) fill(resp *adminv1.ListSecretUsesResponse) {
 	slices.SortFunc(j.holders, func(a, b *adminv1.SecretHolder) int {
 		return cmp.Or(cmp.Compare(slices.Index(stateOrder, a.State), slices.Index(stateOrder, b.State)),
-			cmp.Compare(a.Id, b.Id), cmp.Compare(a.Via, b.Via), cmp.Compare(a.Version, b.Version),
+			cmp.Compare(min(b.Version, 1), min(a.Version, 1)), cmp.Compare(a.Id, b.Id),
+			cmp.Compare(a.Via, b.Via), cmp.Compare(a.Version, b.Version),
 			cmp.Compare(a.Place, b.Place))
 	})
 	size := 0

@@ -43,7 +43,7 @@ func newWorld(reports ...*memberv1.AgentHoldings) *world {
 	return &world{
 		agents:  map[string]*identity.Agent{"a": {ID: "a"}, "banned": {ID: "banned", Banned: true}},
 		reports: reports, firstReady: new(now.Add(-time.Hour)),
-		versions: []secret.Version{{Number: 2, ID: "two"}, {Number: 3, ID: "three"}},
+		versions: []secret.Version{{Number: 2, ID: "two"}, {Number: 3, ID: "three", CreatedAt: now.Add(-time.Hour)}},
 	}
 }
 
@@ -113,6 +113,17 @@ func read(id, via string, ago time.Duration) *adminv1.SecretUse {
 	return &adminv1.SecretUse{Reader: id, Via: via, Last: api.TimeToWire(now.Add(-ago))}
 }
 
+func once(version uint64, at time.Time) *adminv1.SecretUse {
+	return &adminv1.SecretUse{Reader: "web", Via: "a", Version: version, Once: true, First: api.TimeToWire(at)}
+}
+
+func TestLaterReadDoesNotHideAnOldOne(t *testing.T) {
+	got := newWorld(open()).ask(t, "key", once(3, now), once(2, now.Add(-2*time.Hour))).Holders
+	if len(got) != 1 || got[0].Version != 2 {
+		t.Errorf("the holders are %v, want one row with version 2", got)
+	}
+}
+
 func TestHolders(t *testing.T) {
 	type reports = []*memberv1.AgentHoldings
 	old, current := has("web", "two"), has("web", "three")
@@ -131,8 +142,12 @@ func TestHolders(t *testing.T) {
 			reports: reports{open(old)}, read: read("web", "a", 0), want: "web old 2 x1",
 		},
 		"a holder does not hide a program that read once": {
-			reports: reports{open(current)}, read: &adminv1.SecretUse{Reader: "web", Via: "a", Once: true},
-			want: "web unknown 0 x0; web current 3 x1",
+			reports: reports{open(current)}, read: once(2, now), want: "web unknown 2 x0; web current 3 x1",
+		},
+		"that program without a holder":  {reports: reports{open()}, read: once(2, now), want: "web unknown 2 x0"},
+		"one read of the newest version": {reports: reports{open()}, read: once(3, now), want: "web unknown 0 x0"},
+		"one read of an earlier secret": {
+			reports: reports{open()}, read: once(3, now.Add(-2*time.Hour)), want: "web unknown 3 x0",
 		},
 		"an agent at two members counts once": {
 			reports: reports{open(current), open(current)}, want: "web current 3 x1",
