@@ -26,6 +26,7 @@ const (
 
 type OwnFindingsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	Scopes        []byte                 `protobuf:"bytes,1,opt,name=scopes,proto3" json:"scopes,omitempty"` // JSON of the scopes to which the admin's role is limited; empty: it is not limited
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -60,12 +61,20 @@ func (*OwnFindingsRequest) Descriptor() ([]byte, []int) {
 	return file_api_member_v1_gather_proto_rawDescGZIP(), []int{0}
 }
 
+func (x *OwnFindingsRequest) GetScopes() []byte {
+	if x != nil {
+		return x.Scopes
+	}
+	return nil
+}
+
 type CheckFindings struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Check         string                 `protobuf:"bytes,1,opt,name=check,proto3" json:"check,omitempty"`
 	Findings      []*v1.Finding          `protobuf:"bytes,2,rep,name=findings,proto3" json:"findings,omitempty"`
 	Omitted       uint32                 `protobuf:"varint,3,opt,name=omitted,proto3" json:"omitted,omitempty"`
 	Dependencies  []*v1.Dependency       `protobuf:"bytes,4,rep,name=dependencies,proto3" json:"dependencies,omitempty"` // if set, findings repeats them, and adds their cause
+	Scoped        bool                   `protobuf:"varint,5,opt,name=scoped,proto3" json:"scoped,omitempty"`            // the findings are limited to the request's scopes, which 0.11.0 ignores
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -126,6 +135,13 @@ func (x *CheckFindings) GetDependencies() []*v1.Dependency {
 		return x.Dependencies
 	}
 	return nil
+}
+
+func (x *CheckFindings) GetScoped() bool {
+	if x != nil {
+		return x.Scoped
+	}
+	return false
 }
 
 // An empty field counts nothing.
@@ -261,13 +277,15 @@ var File_api_member_v1_gather_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_gather_proto_rawDesc = "" +
 	"\n" +
-	"\x1aapi/member/v1/gather.proto\x12\x15countersign.member.v1\x1a\x18api/admin/v1/check.proto\"\x14\n" +
-	"\x12OwnFindingsRequest\"\xc0\x01\n" +
+	"\x1aapi/member/v1/gather.proto\x12\x15countersign.member.v1\x1a\x18api/admin/v1/check.proto\",\n" +
+	"\x12OwnFindingsRequest\x12\x16\n" +
+	"\x06scopes\x18\x01 \x01(\fR\x06scopes\"\xd8\x01\n" +
 	"\rCheckFindings\x12\x14\n" +
 	"\x05check\x18\x01 \x01(\tR\x05check\x129\n" +
 	"\bfindings\x18\x02 \x03(\v2\x1d.countersign.admin.v1.FindingR\bfindings\x12\x18\n" +
 	"\aomitted\x18\x03 \x01(\rR\aomitted\x12D\n" +
-	"\fdependencies\x18\x04 \x03(\v2 .countersign.admin.v1.DependencyR\fdependencies\"\\\n" +
+	"\fdependencies\x18\x04 \x03(\v2 .countersign.admin.v1.DependencyR\fdependencies\x12\x16\n" +
+	"\x06scoped\x18\x05 \x01(\bR\x06scoped\"\\\n" +
 	"\x10OwnCountsRequest\x12\x14\n" +
 	"\x05entry\x18\x01 \x01(\tR\x05entry\x12\x1c\n" +
 	"\tselectors\x18\x02 \x03(\tR\tselectors\x12\x14\n" +

@@ -95,10 +95,9 @@ func (m fixedFindings) Examine(context.Context, *adminv1.ExamineRequest) (*admin
 
 func TestVerdictForScopedRole(t *testing.T) {
 	for examined, want := range map[string]string{
-		"entries members": "Healthy: no problems found",
-		"entries":         "Healthy: no problems found (only your scope was checked)",
-		"refused-workloads": "Healthy: no problems found (only your scope was checked) (only member a answered, and " +
-			"other members may refuse more workloads)",
+		"entries members":           "Healthy: no problems found",
+		"entries":                   "Healthy: no problems found (only your scope was checked)",
+		"refused-workloads":         "Healthy: no problems found (only your scope was checked)",
 		"refused-workloads members": "Healthy: no problems found",
 	} {
 		r := &check.Report{Member: "a", Examined: strings.Fields(examined)}

@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/server/authority/livesvids"
+	"countersign.io/countersign/server/calls/authn/scope"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/skipmembers"
 	"countersign.io/countersign/server/checks"
@@ -170,6 +171,26 @@ func TestCallLearnsWhoIsDead(t *testing.T) {
 		}
 		if took := time.Since(began); took != time.Second {
 			t.Errorf("three questions took %v, want one wait of 1s", took)
+		}
+	})
+}
+
+func TestOtherMembersExamineWithinTheScope(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		members := newCluster(t)
+		members[1].cfg.Checks = func() []checks.Runnable {
+			run := func(ctx context.Context, x *checks.Report) {
+				set, _ := scope.From(ctx)
+				x.Add(checks.Notice, "workload", "refused in "+set.String(), "")
+			}
+			return []checks.Runnable{{Name: "refused-workloads", AtEveryMember: true, Run: run}}
+		}
+
+		x := &checks.Report{Check: "refused-workloads"}
+		members[0].AskOthers(scope.With(t.Context(), scope.Set{{Name: "shop"}})).AddTo(x)
+		if len(x.Findings) != 2 || !strings.HasSuffix(x.Findings[0].What, ": mute, old") ||
+			x.Findings[1].What != "refused in scope shop" {
+			t.Errorf("found %v, want the silent members, and what b has refused in the scope", x.Findings)
 		}
 	})
 }

@@ -2,8 +2,11 @@ package aggregate
 
 import (
 	"context"
+	"encoding/json"
+	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
@@ -27,35 +30,55 @@ type Findings struct {
 	byMember map[string][]*memberv1.CheckFindings
 	silent   map[string]error // why members did not answer, by their IDs
 	level    uint32           // that this version knows
+	scoped   bool
 }
 
-// AskOthers has the other members examine themselves. It asks nobody for the admin of a scope,
-// who is not told of the members' troubles.
+// AskOthers has the other members examine themselves, within the caller's scopes if it has any.
 func (s *Service) AskOthers(ctx context.Context) Findings {
 	own := s.renewDependencies(ctx)
-	if _, limited := scope.From(ctx); limited {
-		return Findings{Dependencies: <-own}
+	req := &memberv1.OwnFindingsRequest{}
+	set, limited := scope.From(ctx)
+	if limited {
+		req.Scopes, _ = json.Marshal(set) // it has only texts and numbers
 	}
+
 	type part = memberv1.CheckFindings
-	out := Findings{byMember: map[string][]*part{}, silent: map[string]error{}, level: s.cfg.Level}
+	out := Findings{byMember: map[string][]*part{}, silent: map[string]error{}, level: s.cfg.Level, scoped: limited}
+	var older []string
 	peers.Question[memberv1.OwnFindingsRequest, part]{
 		Method: memberv1.Gather_OwnFindings_FullMethodName, Handler: s.OwnFindings, Limit: askTime,
 		Skip:   func(member string) bool { return member == s.cfg.MemberID }, // the caller runs all checks here
 		Failed: func(member string, cause error) { out.silent[member] = cause },
-	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, &memberv1.OwnFindingsRequest{}, func(member string, p *part) {
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, req, func(member string, p *part) {
+		if limited && !p.Scoped { // an older member has sent the findings of all teams
+			older = append(older, member)
+			return
+		}
 		if len(p.Dependencies) == 0 {
 			out.byMember[member] = append(out.byMember[member], p)
 		}
 		out.Dependencies = append(out.Dependencies, dependencies.FromPart(p)...)
 	})
+	for _, member := range older {
+		out.silent[member] = nil
+	}
 	out.Dependencies = append(out.Dependencies, <-own...).Sorted()
 	return out
 }
 
 // OwnFindings answers another member's AskOthers.
-func (s *Service) OwnFindings(_ *memberv1.OwnFindingsRequest,
+func (s *Service) OwnFindings(req *memberv1.OwnFindingsRequest,
 	stream grpc.ServerStreamingServer[memberv1.CheckFindings]) error {
 	ctx := skipmembers.Alone(stream.Context())
+	limited := len(req.Scopes) > 0
+	if limited {
+		var set scope.Set
+		if err := json.Unmarshal(req.Scopes, &set); err != nil {
+			return fmt.Errorf("decoding the scopes: %w", err)
+		}
+		ctx = scope.With(ctx, set)
+	}
+
 	own := s.renewDependencies(ctx)
 	for _, c := range s.cfg.Checks() {
 		if !c.AtEveryMember {
@@ -64,12 +87,17 @@ func (s *Service) OwnFindings(_ *memberv1.OwnFindingsRequest,
 		x := checks.Report{Now: s.cfg.Now(), Check: c.Name}
 		c.Run(ctx, &x)
 		checks.DefaultSubjects(x.Findings)
-		err := stream.Send(&memberv1.CheckFindings{Check: c.Name, Findings: x.Findings, Omitted: uint32(x.Omitted)})
+		err := stream.Send(&memberv1.CheckFindings{
+			Check: c.Name, Findings: x.Findings, Omitted: uint32(x.Omitted), Scoped: limited,
+		})
 		if err != nil {
 			return err
 		}
 	}
 	for _, part := range (<-own).Parts() {
+		if limited { // a team is not told of the members' troubles
+			break
+		}
 		if err := stream.Send(part); err != nil {
 			return err
 		}
@@ -80,8 +108,17 @@ func (s *Service) OwnFindings(_ *memberv1.OwnFindingsRequest,
 // AddTo completes the report of one check. What several members have found is listed once. The limit on findings
 // holds for each member, so that one member's findings cannot hide another's.
 func (f Findings) AddTo(x *checks.Report) {
-	if x.Check == "members" {
+	switch {
+	case !f.scoped && x.Check == "members":
 		f.addSilent(x)
+	case f.scoped && x.Check == "refused-workloads" && len(f.silent) > 0:
+		x.Put(finding.Finding{
+			Severity: checks.Notice,
+			Subject:  place.Cluster(),
+			Problem: "some refused workloads may be missing from this report, because these members did not answer " +
+				"or run an older version: " + strings.Join(slices.Sorted(maps.Keys(f.silent)), ", "),
+			Remedy: "check again later, or ask those members with --member",
+		})
 	}
 	probed := checks.Report{Check: x.Check}
 	f.Dependencies.AddTo(&probed)

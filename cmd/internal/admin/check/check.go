@@ -188,12 +188,9 @@ func (r *Report) Summary() string {
 	}
 
 	// A member skips the check members only for a caller with a scoped role, who must not conclude that the cluster is
-	// well. It asks no other member for such a caller, and each member knows only whom it has refused itself.
+	// well.
 	if !slices.Contains(r.Examined, "members") {
 		line += " (only your scope was checked)"
-		if slices.Contains(r.Examined, "refused-workloads") {
-			line += " (only member " + r.Member + " answered, and other members may refuse more workloads)"
-		}
 	}
 	if r.Ignored > 0 {
 		line += " (" + prose.Count(r.Ignored, "finding", "findings") + " ignored)"
