@@ -13,12 +13,13 @@ import (
 // next inherits them. Only check reports them, and only as a notice: an allow may well be written before its entry,
 // and an ID may be minted, or be issued by a downstream cluster.
 
-// noteUnissued adds a caution if an allow names IDs of this trust domain, and nothing issues any of them.
+// noteUnissued adds a caution if an allow names IDs of this trust domain, and nothing issues any of them. A team gets
+// it also for another team's ID, because no other team can delete the allow.
 func (f *findings) noteUnissued(noun string, name identity.Pattern) {
 	ownParts := f.cfg.TrustDomain.IDString() + "/" + identity.ReservedPath + "/"
 	needsNoEntry := name == f.everybody() || strings.HasPrefix(string(name), ownParts) || mesh.IsOutside(string(name))
 	hasLikelierCause := f.slips[name] != ""
-	if !f.isLocal(name) || needsNoEntry || hasLikelierCause || !f.maySee(string(name)) || f.isIssued(name) {
+	if !f.isLocal(name) || needsNoEntry || hasLikelierCause || f.isIssued(name) {
 		return
 	}
 

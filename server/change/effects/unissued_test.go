@@ -32,7 +32,8 @@ func TestAllowsOfUnissuedIDs(t *testing.T) {
 		"another trust domain":     {records: "rule r allow spiffe://other.org/web db"},
 		"people":                   {records: "rule r allow countersign/person/* db"},
 		"within the scope":         {records: "rule r allow web web", scope: home + "web", want: "web"},
-		"outside the scope":        {records: "rule r allow web db", scope: home + "db"},
+		"outside the scope":        {records: "rule r allow web db", scope: home + "db", want: "web"},
+		"another team's allow":     {records: "rule r allow web db", scope: home + "web"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t, store.Level, strings.Split(issued+c.records, "; ")...)
