@@ -2,15 +2,16 @@ package identity
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 )
 
 // Scope is the part of a trust domain that one team administers. A role can be limited to it. It needs level 5, and
-// its lists are sorted.
+// its lists are sorted, the selectors within each alternative.
 type Scope struct {
 	Name string    `json:"name"`
 	IDs  []Pattern `json:"ids,omitempty"`
-	// Selectors are what a workload of the scope must all have. Without any, the scope has no workloads.
+	// Selectors has the alternatives, with Or between them. Without any, the scope has no workloads.
 	Selectors []Selector `json:"selectors,omitempty"`
 	Secrets   []string   `json:"secrets,omitempty"`   // names, and folders that end in a slash
 	DNSNames  []string   `json:"dns_names,omitempty"` // *.example.org stands for every name below example.org
@@ -19,6 +20,28 @@ type Scope struct {
 	// earlier scope of this name, and counts for nothing.
 	Since    uint64 `json:"since,omitempty"`
 	Revision uint64 `json:"revision,omitempty"`
+}
+
+// Or separates the alternatives in a scope's selectors, from level 11 on. It is a word in that list, and no field of
+// its own, so that a program without alternatives cannot misread the scope. Such a member refuses the word as an
+// invalid selector, and such a command prints the list and sends it back as it is. No workload has this selector, so
+// code that takes the whole list for one alternative matches nothing.
+const Or Selector = "or"
+
+// Alternatives returns the lists of selectors of which a workload of the scope has all of one. None of them is empty,
+// because an empty list would match every workload.
+func (s *Scope) Alternatives() (all [][]Selector) {
+	for rest := s.Selectors; len(rest) > 0; {
+		n := slices.Index(rest, Or)
+		if n < 0 {
+			return append(all, slices.Clip(rest))
+		}
+		if n > 0 {
+			all = append(all, rest[:n:n])
+		}
+		rest = rest[n+1:]
+	}
+	return all
 }
 
 // In returns the role limited to a scope, such as operator@shop, or r itself for an empty scope. The API carries a

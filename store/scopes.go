@@ -3,6 +3,7 @@ package store
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"countersign.io/countersign/identity"
@@ -16,8 +17,16 @@ var scopeTable = table[identity.Scope]{
 	key:       func(r *identity.Scope) string { return r.Name },
 	sample: `{"name":"shop","ids":["spiffe://example.org/ns/shop/*"],"selectors":["k8s:ns:shop"],` +
 		`"secrets":["shop/"],"dns_names":["*.shop.example.org"],"managed_by":"git"}`,
+	needs:    levelOfScope,
 	revision: func(r *identity.Scope) uint64 { return r.Revision },
 	notify:   func(c *identity.Change, name string) { c.Scope = name },
+}
+
+func levelOfScope(s *identity.Scope) uint32 {
+	if slices.Contains(s.Selectors, identity.Or) {
+		return level11
+	}
+	return level5
 }
 
 // Scope returns the scope with the name.
@@ -37,6 +46,11 @@ func (w *Writer) UpdateScope(ctx context.Context, s identity.Scope, ifRevision u
 }
 
 func (w *Writer) putScope(ctx context.Context, d putData[identity.Scope]) (identity.Scope, error) {
+	if need := levelOfScope(&d.Record); need > level5 {
+		if err := w.needLevel(need, "a scope with alternatives"); err != nil {
+			return identity.Scope{}, err
+		}
+	}
 	return propose[identity.Scope](ctx, w, putScope, time.Time{}, d)
 }
 

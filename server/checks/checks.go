@@ -44,7 +44,7 @@ func OfMember(run Func) Part { return Part{run, member} }
 // findings that were added inside About or Each, or by ShowToScope.
 func OfRecords(run Func) Part { return Part{run, records} }
 
-// OfMembersRecords is both OfMember and OfRecords. For a scoped admin, only the member that was asked runs it.
+// OfMembersRecords is both OfMember and OfRecords.
 func OfMembersRecords(run Func) Part { return Part{run, member | records} }
 
 // Check is a named list of parts.
@@ -87,11 +87,18 @@ func (c Check) run(ctx context.Context, x *Report) {
 var agentID = regexp.MustCompile(`spiffe://[\w.-]+/` + identity.ReservedPath + `/agent/[\w./-]*[\w-]`)
 
 // hideAgents removes the agents' IDs from a finding for a scoped admin, so that no check's author has to think of it.
+// A check makes an agent the subject only for an admin who may list it, so that ID stays.
 func hideAgents(f *adminv1.Finding) {
-	for _, text := range []*string{&f.Where, &f.Label, &f.What, &f.Todo} {
-		*text = agentID.ReplaceAllLiteralString(*text, "(name hidden)")
+	hide := func(id string) string {
+		if id == f.Subject.GetKey() {
+			return id
+		}
+		return "(name hidden)"
 	}
-	if agentID.MatchString(f.Command) {
+	for _, text := range []*string{&f.Where, &f.Label, &f.What, &f.Todo} {
+		*text = agentID.ReplaceAllStringFunc(*text, hide)
+	}
+	if agentID.ReplaceAllStringFunc(f.Command, hide) != f.Command {
 		f.Command = ""
 	}
 }

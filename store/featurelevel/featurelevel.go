@@ -47,8 +47,6 @@ const (
 	ShortJoin = 11
 	// Algorithms adds authorities with P-384 and ML-DSA keys, and the ML-DSA keys of other trust domains.
 	Algorithms = 11
-	// ScopeAlternatives lets a scope list several sets of selectors.
-	ScopeAlternatives = 11
 )
 
 // FixesAbove describes the faults that stay in a cluster until it has left this level, for countersign check. A new

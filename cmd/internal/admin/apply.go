@@ -82,6 +82,7 @@ func diffCommand(a *admin) *cobra.Command {
 		Use: "diff -f PATH", Short: "Show what apply would change, and who would gain or lose access",
 		Long: `Show what apply would change, and who would gain or lose access. The role reader is enough, and the output names the
 role that a change needs if you could not apply it. The exit code is 0 if nothing would change, and 7 if something would.
+With --strict, it is 1 if a change has a warning, or if an operator of your scope could not apply it.
 
 The output also names the identities, calls and secrets that are in use and would be cut. That never stops a change.
 
@@ -145,6 +146,10 @@ func (a *admin) manifestCommand(diff bool, cmd *cobra.Command) *cobra.Command {
 		answer, err := a.sendManifests(cmd, in.Records, o, dry)
 		if len(answer.GetFaults()) > 0 {
 			return a.reportFaults(cmd, answer.Faults, err)
+		}
+		if err == nil && o.Strict && slices.ContainsFunc(answer.Changes, isBarred) {
+			err = fmt.Errorf("%w: apply would refuse these files as a whole. Remove the changes that cannot be "+
+				"applied, or have the team that owns those records make them", identity.ErrPrecondition)
 		}
 		err = a.reportChanges(cmd, answer, dry, err)
 		if err == nil && diff && len(answer.Changes) > 0 {

@@ -168,14 +168,16 @@ func details(c *adminv1.RecordChange) (lines []string) {
 	for _, text := range c.Losses {
 		lines = append(lines, "loss: "+text)
 	}
-	needs := "needs the role " + c.NeedsRole
 	if c.GetOnlyLacksRole() {
-		lines = append(lines, "this change "+needs)
-	} else if c.NeedsRole != "" { // the role is not the whole reason, as for a record outside the caller's scope
-		lines = append(lines, "this change "+needs+"; "+errtext.Reword(c.Refusal))
+		lines = append(lines, "this change needs the role "+c.NeedsRole)
+	} else if isBarred(c) {
+		lines = append(lines, "this change cannot be applied: "+errtext.Reword(c.Refusal))
 	}
 	return lines
 }
+
+// isBarred reports whether a higher role in the caller's scopes would not be enough to apply a change.
+func isBarred(c *adminv1.RecordChange) bool { return c.NeedsRole != "" && !c.GetOnlyLacksRole() }
 
 func (r *report) unlisted() (lines []string) {
 	for _, u := range r.Unlisted {

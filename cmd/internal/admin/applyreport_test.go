@@ -28,7 +28,7 @@ func TestReport(t *testing.T) {
 		"table": `update entry web (f:1:1)
   - hint: a
   + hint: b?# c
-  this change needs the role security; no
+  this change cannot be applied: no
 Accepted warning: f:1:1: y [two]
 Not in the files: intention allow from a to b (K, no owner)
 0 to create, 1 to update, 0 to delete, 0 unchanged
@@ -44,7 +44,7 @@ f:1:1: x [one]
 ! update entry web (f:1:1)
 -   hint: a
 +   hint: b?# c
-    this change needs the role security; no
+    this change cannot be applied: no
 '''
 **Warnings that the files accept**
 '''text

@@ -88,7 +88,8 @@ func scopeLists() []scopeList {
 	return []scopeList{
 		{"id", "a SPIFFE ID of the scope, or a pattern that ends in /* (repeatable)",
 			func(s *adminv1.Scope) *[]string { return &s.Ids }, typed.ID},
-		{"selector", "type:name:value that the scope's workloads must have (repeatable: all must match)",
+		{"selector", "type:name:value that the scope's workloads must have, or the word \"or\" between " +
+			"alternatives (repeatable)",
 			func(s *adminv1.Scope) *[]string { return &s.Selectors }, typed.Selector},
 		{"secrets", "a prefix of secret names such as shop/, or one name such as transit/shop (repeatable)",
 			func(s *adminv1.Scope) *[]string { return &s.Secrets }, strings.TrimSpace},
@@ -126,7 +127,8 @@ func (a *admin) scopeCreate() *cobra.Command {
 		Use: "create NAME", Short: "Create a scope", Args: cobra.ExactArgs(1),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		Example: `  countersign scope create shop --id 'spiffe://example.org/ns/shop/*' --selector k8s:ns:shop --secrets shop/ --dns '*.shop.example.org'
-  countersign scope create edge --id 'spiffe://example.org/edge/*' --selector k8s:cluster:edge`,
+  countersign scope create edge --id 'spiffe://example.org/edge/*' --selector k8s:cluster:edge
+  countersign scope create pay --id 'spiffe://example.org/ns/pay/*' --selector k8s:ns:pay,or,agent:label:team:pay`,
 	}, behaviour{dryRun: true, strict: true, done: "Created scope NAME"})
 	merge := addScopeLists(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {

@@ -36,6 +36,8 @@ func TestCommandsWithLastRelease(t *testing.T) {
 		{"revocation delete " + web + " --strict", 1, "--strict is set"},
 		{"revocation delete " + web, 0, "Deleted the revocation"},
 
+		{"scope create shop --id " + web + " --selector k8s:ns:shop,or,agent:label:team:shop", 2, `selector "or"`},
+
 		{"transit create cards", 0, "Created transit key cards"},
 		{"transit delete cards --dry-run", 0, nothingChanged},
 		{"transit delete cards", 1, "Type the key's name"},

@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/calls/authn"
+	"countersign.io/countersign/server/calls/authn/scope"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/change/manifest"
 	"countersign.io/countersign/server/change/view"
@@ -260,7 +261,9 @@ func (x *run) authorize(ctx context.Context) error {
 		case x.lenient:
 			c.NeedsRole, c.Refusal = string(x.cfg.RPC.RoleOfPart(c.write.Call())), located("", manifest.Reason(err))
 			lack, ok := errors.AsType[*authn.RoleError](err)
-			c.OnlyLacksRole = new(ok && string(lack.Need) == c.NeedsRole)
+			_, limited := scope.From(ctx) // no role in a scope is higher than operator
+			onlyLacksRole := ok && string(lack.Need) == c.NeedsRole
+			c.OnlyLacksRole = new(onlyLacksRole && (!limited || identity.AdminOperator.Includes(lack.Need)))
 			allowed = append(allowed, c)
 		default:
 			x.denied = true

@@ -76,8 +76,11 @@ func (s *Service) describeIdentity(set scope.Set, req *adminv1.DescribeIdentityR
 	if err != nil {
 		return nil, err
 	}
-	d.Agents = nil
+	only(&d.Agents, func(a *adminv1.Agent) bool { return seesAgent(set, a) })
 	for _, h := range d.Holders {
+		if set.HasAgent(texts[identity.Selector](h.Selectors)) {
+			continue
+		}
 		h.Agent, h.AgentName = "", ""
 		if !hasWorkload(set, h.Selectors) { // as in ListWorkloads
 			h.Selectors = nil

@@ -62,8 +62,8 @@ func (x *overlapIndex) keys(s *identity.Scope) (own, wider map[string]bool) {
 	for _, sel := range s.Selectors {
 		wider[string(sel)] = true
 	}
-	if len(s.Selectors) > 0 { // a narrower scope has all of them, so the rarest is enough
-		rarest := slices.MinFunc(s.Selectors, func(a, b identity.Selector) int { return x.uses[a] - x.uses[b] })
+	for _, sel := range s.Alternatives() { // a narrower scope has all of them, so the rarest is enough
+		rarest := slices.MinFunc(sel, func(a, b identity.Selector) int { return x.uses[a] - x.uses[b] })
 		own[string(rarest)] = true
 	}
 	return own, wider

@@ -20,7 +20,10 @@ func TestIndexMissesNoOverlap(t *testing.T) {
 	for _, name := range []string{"*.x.org", "x.org", "a.x.org", "*.a.x.org"} {
 		all = append(all, identity.Scope{DNSNames: []string{name}})
 	}
-	for _, sel := range [][]identity.Selector{{"k8s:ns:a"}, {"k8s:ns:a", "k8s:sa:b"}, {"k8s:ns:c", "k8s:sa:b"}} {
+	for _, sel := range [][]identity.Selector{
+		{"k8s:ns:a"}, {"k8s:ns:a", "k8s:sa:b"}, {"k8s:ns:c", "k8s:sa:b"},
+		{"k8s:ns:c", identity.Or, "k8s:ns:d"}, {"k8s:ns:d", identity.Or, "k8s:ns:e"},
+	} {
 		all = append(all, identity.Scope{Selectors: sel})
 	}
 	index := indexOverlaps(all)

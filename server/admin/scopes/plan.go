@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -84,24 +83,38 @@ func describeChange(r *effects.Report, old, next *identity.Scope) {
 	compare(r, next.Name, "IDs", old.IDs, next.IDs)
 	compare(r, next.Name, "secrets", old.Secrets, next.Secrets)
 	compare(r, next.Name, "DNS names", old.DNSNames, next.DNSNames)
-	if slices.Equal(old.Selectors, next.Selectors) {
-		return
+	for _, sel := range alternativesOnlyIn(next, old) {
+		r.Gain("the admins of scope %s get the workloads with %s", next.Name, sel)
 	}
-	if len(next.Selectors) > 0 {
-		r.Gain("the admins of scope %s get the workloads with %s", next.Name, next.Selectors)
-	}
-	if len(old.Selectors) > 0 && (len(next.Selectors) == 0 || !identity.Subset(next.Selectors, old.Selectors)) {
-		r.Lose("the admins of scope %s lose some or all workloads with %s", next.Name, old.Selectors)
+	for _, sel := range old.Alternatives() {
+		if !(scope.Set{next}).HasWorkload(sel) {
+			r.Lose("the admins of scope %s lose some or all workloads with %s", next.Name, sel)
+		}
 	}
 }
 
-// refuseLostSelectors refuses an update that was probably meant to narrow a scope, and would widen it.
+func alternativesOnlyIn(a, b *identity.Scope) [][]identity.Selector {
+	others := b.Alternatives()
+	return slices.DeleteFunc(a.Alternatives(), func(sel []identity.Selector) bool {
+		return slices.ContainsFunc(others, func(other []identity.Selector) bool { return slices.Equal(sel, other) })
+	})
+}
+
+// refuseLostSelectors refuses an update that was probably meant to add a selector or an alternative, and replaces one.
+// If it brings new alternatives, each that goes must have a successor among them.
 func refuseLostSelectors(r *effects.Report, old, next *identity.Scope) {
-	dropped := without(old.Selectors, next.Selectors)
-	if effects.MeantToAdd(dropped, without(next.Selectors, old.Selectors)) {
-		r.Refuse(warning.SelectorsWidened, "the new list replaces all selectors, so scope %s no longer requires %s, "+
-			"and its operators can give identities to more workloads. Repeat the old selectors beside the new ones. "+
-			"If some should go, leave them out in a second update", next.Name, prose.Escape(effects.Some(dropped)))
+	added := alternativesOnlyIn(next, old)
+	for _, gone := range alternativesOnlyIn(old, next) {
+		succeeds := func(sel []identity.Selector) bool {
+			return !effects.MeantToAdd(without(gone, sel), without(sel, gone))
+		}
+		if len(added) > 0 && !slices.ContainsFunc(added, succeeds) {
+			r.Refuse(warning.SelectorsWidened, "the new list replaces all selectors, so scope %s no longer requires "+
+				"%s, and its operators can give identities to other workloads. Repeat the old selectors beside the "+
+				"new ones, with the word %q between alternatives. If some should go, leave them out in a second update",
+				next.Name, prose.Escape(effects.Some(without(gone, added[0]))), identity.Or)
+			return
+		}
 	}
 }
 
@@ -135,20 +148,19 @@ func examine(r *effects.Report, td spiffeid.TrustDomain, state Reader, roles gra
 	if len(s.IDs) > 0 && len(s.Selectors) == 0 {
 		r.Warn(warning.ScopeNoWorkloads, "this scope has no selectors, so its operators cannot create entries. Add a "+
 			"selector, such as k8s:ns:%[1]s or agent:label:team:%[1]s", s.Name)
-	} else if len(s.Selectors) > 0 && !slices.ContainsFunc(s.Selectors, marksTeam) {
-		r.Warn(warning.ScopeAllWorkloads, "this scope's selectors also match other teams' workloads, so its "+
-			"operators could give identities to those. Add a narrower selector, such as k8s:ns:%[1]s or "+
-			"agent:label:team:%[1]s", s.Name)
 	}
-	ofPods := slices.ContainsFunc(s.Selectors, func(x identity.Selector) bool {
-		return strings.HasPrefix(string(x), "k8s:")
-	})
+	if slices.ContainsFunc(s.Alternatives(), func(sel []identity.Selector) bool {
+		return !slices.ContainsFunc(sel, marksTeam)
+	}) {
+		r.Warn(warning.ScopeAllWorkloads, "this scope's selectors also match other teams' workloads, so its "+
+			"operators could give identities to those. Each alternative needs a narrower selector, such as "+
+			"k8s:ns:%[1]s or agent:label:team:%[1]s", s.Name)
+	}
 	defaults := scope.Defaults{TrustDomain: td, Clusters: state.KubeClusters()}
-	names := scope.ForeignDefaults(s, defaults)
-	if ofPods && len(names) > 0 {
+	if names := scope.ForeignDefaults(scope.OfPods(*s), defaults); len(names) > 0 {
 		r.Warn(warning.ScopeDefaults, "this scope's pods in Kubernetes cluster %s have default IDs outside the "+
 			"scope, so its operators cannot manage their entries. %s",
-			effects.Some(names), scope.DefaultsRemedy(s, s.Selectors, defaults))
+			effects.Some(names), scope.DefaultsRemedy(s, nil, defaults))
 	}
 	if _, ended := roles.adminsOf(s); len(ended) > 0 {
 		r.Warn(warning.ScopeRolesEnd, "these records belong to an earlier scope with this name, and grant no role "+

@@ -1,6 +1,7 @@
 package scopes
 
 import (
+	"errors"
 	"slices"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -42,6 +43,7 @@ func (s *Service) recordReads() map[string]scope.Rule {
 		rules    = adminv1.ListIntentionsResponse
 		accounts = adminv1.ListACMEAccountsResponse
 		scopes   = adminv1.ListScopesResponse
+		agents   = adminv1.ListAgentsResponse
 	)
 	return map[string]scope.Rule{
 		adminv1.Admin_ListEntries_FullMethodName: pages[adminv1.ListRequest, entries, *adminv1.Entry]{
@@ -83,6 +85,13 @@ func (s *Service) recordReads() map[string]scope.Rule {
 			return nil
 		}),
 
+		adminv1.Admin_ListAgents_FullMethodName: pages[adminv1.ListRequest, agents, *adminv1.Agent]{
+			token: func(r *adminv1.ListRequest) *string { return &r.PageToken },
+			page:  func(r *agents) (*[]*adminv1.Agent, *string) { return &r.Agents, &r.NextPageToken },
+			key:   (*adminv1.Agent).GetId, sees: seesAgent,
+		}.rule(),
+		adminv1.Admin_GetAgent_FullMethodName: serves(getAgent),
+
 		adminv1.Admin_ListKubeClusters_FullMethodName: answers(limitClusters),
 		adminv1.Roles_ListRoleBindings_FullMethodName: answers(limitBindings),
 		adminv1.Scopes_ListScopes_FullMethodName: pages[adminv1.ListScopesRequest, scopes, *adminv1.Scope]{
@@ -93,6 +102,20 @@ func (s *Service) recordReads() map[string]scope.Rule {
 		}.rule(),
 		adminv1.Scopes_GetScope_FullMethodName: serves(getScope),
 	}
+}
+
+func seesAgent(set scope.Set, a *adminv1.Agent) bool {
+	return set.HasAgent(texts[identity.Selector](a.Selectors))
+}
+
+// getAgent answers alike for an agent that is outside and for one that does not exist.
+func getAgent(set scope.Set, req *adminv1.NameRequest,
+	next func(*adminv1.NameRequest) (*adminv1.Agent, error)) (*adminv1.Agent, error) {
+	a, err := next(req)
+	if errors.Is(err, identity.ErrNotFound) || (err == nil && !seesAgent(set, a)) {
+		return nil, outside(set, "agent %.200q is unknown, or", req.Name)
+	}
+	return a, err
 }
 
 type account = adminv1.ACMEAccount

@@ -53,6 +53,7 @@ func putSecret(w *world.ScopeWorld, conn *grpc.ClientConn, name string) error {
 // scopedCalls repeats the methods that a role in a scope may call, so that one is added deliberately in two places.
 const scopedCalls = `Admin/Status Admin/ClusterStatus Admin/GetBundle Admin/ListAuthorities Checkup/Clock Roles/WhoAmI
 	Federation/ListFederations Federation/GetFederation Health/Check Health/List Health/Watch Insight/WatchChanges
+	Admin/ListAgents Admin/GetAgent
 	Admin/ListEntries Admin/GetEntry Admin/ListKubeClusters Roles/ListRoleBindings Scopes/ListScopes Scopes/GetScope
 	Intentions/ListIntentions Intentions/GetIntention Intentions/IntentionStatus Intentions/ExplainIntention
 	Intentions/ListTraffic Mesh/ListMesh ACME/ListACMEAccounts ACME/GetACMEAccount Checkup/Examine
@@ -134,10 +135,10 @@ func TestEveryRPCByAScopedAdmin(t *testing.T) {
 			t.Errorf("%s has a rule of the wrong form, which would not run", short)
 		}
 		if rpc.RowOf(r.Method).Role != identity.AdminReader {
-			w.WantDenied(world.Try(t, reader, r), "needs the role", "reader@shop")
+			w.WantDenied(world.Try(t, reader, r), "role", "reader@shop")
 		}
 		if !scoped {
-			w.WantDenied(world.Try(t, operator, r), "needs the role", "operator@shop")
+			w.WantDenied(world.Try(t, operator, r), "role", "operator@shop")
 			continue
 		}
 		for _, value := range theirs {

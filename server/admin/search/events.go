@@ -22,7 +22,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/audit/logsearch"
 	"countersign.io/countersign/server/audit/nodenames"
-	"countersign.io/countersign/server/calls/authn/scope"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/checks"
@@ -123,12 +122,10 @@ func (s *Service) collectEvents(ctx context.Context, req *adminv1.ListEventsRequ
 		since = resp.SearchedTo.AsTime()
 	}
 	resp.Gaps = slices.Concat(resp.Gaps, people.Gaps, s.cfg.Logs.Missing(since), silent.Gaps("its records are missing"))
-	names := nodenames.New(s.cfg.State)
-	_, limited := scope.From(ctx) // it may not see agents
+	names := nodenames.ForCaller(ctx, s.cfg.State)
 	for _, e := range resp.Events {
-		if e.TrustDomain = s.cfg.TrustDomain.Name(); !limited {
-			e.NodeNames = names.In(append([]string{e.Who}, e.Subjects...)...)
-		}
+		e.TrustDomain = s.cfg.TrustDomain.Name()
+		e.NodeNames = names.In(append([]string{e.Who}, e.Subjects...)...)
 	}
 	return resp
 }

@@ -31,7 +31,11 @@ func (s *Service) Search(ctx context.Context, req *adminv1.SearchRequest) (*admi
 	ids, services, agents, entries, secrets := q.group("identity"), q.group("service"), q.group("agent"),
 		q.group("entry"), q.group("secret")
 	if set, limited := scope.From(ctx); limited {
-		ids.sees, secrets.sees, agents.sees = set.HasID, set.HasSecret, func(string) bool { return false }
+		ids.sees, secrets.sees = set.HasID, set.HasSecret
+		agents.sees = func(id string) bool {
+			a, ok := s.cfg.State.Agent(id)
+			return ok && set.HasAgent(a.Selectors)
+		}
 		services.sees = func(name string) bool { return seesService(set, name) }
 	}
 	s.searchEntries(q, ids, entries)

@@ -16,7 +16,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/audit/logsearch"
 	"countersign.io/countersign/server/audit/nodenames"
-	"countersign.io/countersign/server/calls/authn/scope"
 )
 
 const (
@@ -53,10 +52,7 @@ func (s *Service) parseQuery(req *adminv1.AuditQuery) (audit.Query, error) {
 
 // labels returns a function that gives each message of a stream what its reader needs to make sentences of the lines.
 func (s *Service) labels(ctx context.Context) func(lines []string) (trustDomain string, nodes map[string]string) {
-	names, pending := nodenames.New(s.cfg.State), s.cfg.TrustDomain.Name()
-	if _, limited := scope.From(ctx); limited { // it may not see agents, nor all of the lines
-		names = nodenames.New(nil)
-	}
+	names, pending := nodenames.ForCaller(ctx, s.cfg.State), s.cfg.TrustDomain.Name()
 	return func(lines []string) (trustDomain string, _ map[string]string) {
 		trustDomain, pending = pending, ""
 		return trustDomain, names.In(lines...)

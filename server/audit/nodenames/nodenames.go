@@ -4,6 +4,7 @@ package nodenames
 
 import (
 	"cmp"
+	"context"
 	"iter"
 	"maps"
 	"path"
@@ -14,6 +15,7 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/calls/authn/scope"
 )
 
 // State is the part of the replicated state that this package uses.
@@ -27,10 +29,20 @@ type Index struct {
 	state  State
 	nameOf func(*identity.Agent) string
 	byName map[string][]string // agents' IDs; nil until it is needed
+
+	scopes  scope.Set
+	limited bool
 }
 
-// New returns an index, which knows no name if state is nil.
+// New returns an index of all agents.
 func New(state State) *Index { return &Index{state: state, nameOf: nodeName} }
+
+// ForCaller returns an index whose In names only the agents that the caller may list.
+func ForCaller(ctx context.Context, state State) *Index {
+	x := New(state)
+	x.scopes, x.limited = scope.From(ctx)
+	return x
+}
 
 // Listed returns the name that "agent list" shows and that commands accept, or "".
 func Listed(a *identity.Agent) string {
@@ -63,7 +75,7 @@ func (x *Index) Aliases(name string) []string {
 
 // agents returns the IDs of the agents whose node has the name.
 func (x *Index) agents(name string) []string {
-	if x.state == nil || name == "" || strings.HasPrefix(name, "spiffe://") {
+	if name == "" || strings.HasPrefix(name, "spiffe://") {
 		return nil
 	}
 	if x.byName == nil {
@@ -81,16 +93,13 @@ func (x *Index) agents(name string) []string {
 // In returns the names of the agents whose IDs occur in the texts, by ID. A name may be the agent's own word, so one
 // that another agent has too is left out, unless the certificates of both have it, as after a renewal.
 func (x *Index) In(texts ...string) (names map[string]string) {
-	if x.state == nil {
-		return nil
-	}
 	for _, text := range texts {
 		for field := range strings.SplitSeq(text, `"`) {
 			if !strings.HasPrefix(field, "spiffe://") || names[field] != "" {
 				continue
 			}
 			a, ok := x.state.Agent(field)
-			if !ok || x.nameOf(a) == "" {
+			if !ok || x.nameOf(a) == "" || (x.limited && !x.scopes.HasAgent(a.Selectors)) {
 				continue
 			}
 			if !x.sharesName(a) {

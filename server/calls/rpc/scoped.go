@@ -25,11 +25,11 @@ func (s *Server) limitOf(v authn.Verdict, who Caller, method string, need identi
 	if _, ok := s.cfg.Scoped[method]; ok && len(set) > 0 {
 		return set, nil
 	}
-	var err error = &authn.RoleError{Call: path.Base(method), Need: need, Caller: who.ID.String(), Has: v.Roles()}
 	if len(set) > 0 {
-		err = fmt.Errorf("%w: %w", err, errcode.ErrClusterWideCall)
+		return nil, fmt.Errorf("%w: %w (the API call is %s, and %s has the role %s)",
+			identity.RefusedNoRole, errcode.ErrClusterWideCall, path.Base(method), who.ID, v.Roles())
 	}
-	return nil, err
+	return nil, &authn.RoleError{Call: path.Base(method), Need: need, Caller: who.ID.String(), Has: v.Roles()}
 }
 
 // ScopesOfPart refuses a part of the current call, unless the caller could make it as a call of its own. It returns the

@@ -104,7 +104,7 @@ func (p *plan) compareScopeDefaults(old, k *identity.KubeCluster) {
 			continue
 		}
 		affected = append(affected, &s) // the earlier default may have left some of its entries to it
-		if namesPods(&identity.Entry{Selectors: s.Selectors}) && !outside(&s, old) {
+		if pods := scope.OfPods(s); outside(pods, k) && !outside(pods, old) {
 			lockedOut = append(lockedOut, &s)
 		}
 	}
@@ -135,7 +135,7 @@ func (p *plan) warnOfLockedOutScopes(scopes scope.Set, d scope.Defaults) {
 		}
 		p.warn(LocksOut, warning.ScopeDefaults, "the cluster's default IDs are outside scope %s, so the scope's "+
 			"operators cannot manage entries that match this cluster's pods. %s",
-			s.Name, scope.DefaultsRemedy(s, s.Selectors, d))
+			s.Name, scope.DefaultsRemedy(s, nil, d))
 	}
 	p.warnOf(LocksOut, warning.ScopeDefaults, "the cluster's default IDs are also outside these scopes: %s. See "+
 		"docs/admin/scopes.md for the remedy", rest)

@@ -31,7 +31,9 @@ func WithdrawalAdds(before view.State, team *identity.Scope, e *identity.Entry, 
 		if other.IsDefault() {
 			affected = other.Selectors
 		}
-		ourWorkloads := len(team.Selectors) > 0 && !disjoint(team.Selectors, affected)
+		ourWorkloads := slices.ContainsFunc(team.Alternatives(), func(sel []identity.Selector) bool {
+			return !disjoint(sel, affected)
+		})
 		isNew := other.IsDefault() && e.KeepDefault == "" && other.SPIFFEID != e.SPIFFEID
 		switch {
 		case escapes(id):

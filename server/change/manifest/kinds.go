@@ -77,7 +77,8 @@ var scopes = Kind{
 	fields: []field{
 		{name: "name", required: true, doc: "The scope's name, which is used to limit a role to the scope."},
 		{name: "ids", spell: typed.ID, doc: "The scope's SPIFFE IDs, and patterns that end in /*."},
-		{name: "selectors", spell: typed.Selector, doc: "Selectors required of workloads, such as k8s:ns:shop."},
+		{name: "selectors", spell: typed.Selector, doc: "Selectors required of workloads, such as k8s:ns:shop. " +
+			`The item "or" separates alternatives.`},
 		{name: "secrets", doc: "The scope's secret names, and prefixes that end in a slash."},
 		{name: "dns_names", spell: typed.Word, doc: "Its DNS names. *.DOMAIN stands for all names below DOMAIN."},
 		managedBy,

@@ -225,7 +225,7 @@ func TestCallersTextIsEscaped(t *testing.T) {
 	}
 }
 
-func TestTeamIsNotToldWhereItsProcessRuns(t *testing.T) {
+func TestTeamIsToldOnlyOfItsOwnMachines(t *testing.T) {
 	w := newNoticeWorld(t)
 	w.note(codes.PermissionDenied,
 		noEntry("agent:id:"+testAgent, "agent:x509-cn:host-7", "agent:label:team:shop", "unix:uid:1"),
@@ -233,6 +233,12 @@ func TestTeamIsNotToldWhereItsProcessRuns(t *testing.T) {
 
 	ctx := scope.With(t.Context(), scope.Set{{Selectors: []identity.Selector{"agent:label:team:shop"}}})
 	found := notices(ctx, t, w.tracker.ExamineWorkloads)
+	if len(found) != 1 || found[0].Subject.Key != testAgent {
+		t.Errorf("the machine's team got %v, want only its process, with the agent", found)
+	}
+
+	ctx = scope.With(t.Context(), scope.Set{{Selectors: []identity.Selector{"agent:label:team:shop", "unix:uid:1"}}})
+	found = notices(ctx, t, w.tracker.ExamineWorkloads)
 	const command = "countersign entry explain -s agent:label:team:shop -s unix:uid:1"
 	if len(found) != 1 || found[0].Command != command || strings.Contains(found[0].String(), "join/A") {
 		t.Errorf("the team got %v, want only its process, without the agent, and the command %s", found, command)

@@ -226,7 +226,8 @@ func (r reader) describeIdentity(h *harm) wording {
 		topic: workloadTopic(h.agent, h.selectors), agent: h.agent, selectors: h.selectors,
 		noEntry: h.cause == causeNoEntry,
 	}
-	where, who := describeWorkload(failure, r.limited)
+	hideAgent := r.limited && !r.scopes.HasAgent(h.selectors)
+	where, who := describeWorkload(failure, hideAgent)
 
 	if !r.limited || r.scopes.HasID(h.success.ID) {
 		who += ", which had the SPIFFE ID " + h.success.ID + ","
@@ -250,7 +251,7 @@ func (r reader) describeIdentity(h *harm) wording {
 		out.problem = who + denied + ". No entry matches it"
 		out.remedy = "create or correct the workload's entry"
 		if !r.limited || r.scopes.HasWorkload(h.selectors) {
-			out.command = explainCommand(failure, r.limited)
+			out.command = explainCommand(failure, hideAgent)
 		}
 	}
 	if r.limited && !r.scopes.HasWorkload(h.selectors) { // only its ID is the reader's

@@ -38,7 +38,7 @@ func (t *Tracker) ExamineWorkloads(ctx context.Context, x *checks.Report) {
 	})
 	list(ctx, x, workloads, maxListed, "more workload keeps getting no identity",
 		"more workloads keep getting no identity",
-		func(r refusal) finding.Finding { return withoutIdentity(r, limited) })
+		func(r refusal) finding.Finding { return withoutIdentity(r, limited && !set.HasAgent(r.selectors)) })
 
 	secrets := slices.DeleteFunc(t.secrets.sorted(), func(r refusal) bool {
 		own := set.HasSecret(r.detail) || slices.ContainsFunc(r.ids, set.HasID) || set.HasWorkload(r.selectors)
@@ -90,7 +90,7 @@ func countOthers(ctx context.Context, x *checks.Report, others int, one, many st
 	}
 }
 
-func withoutIdentity(r refusal, limited bool) finding.Finding {
+func withoutIdentity(r refusal, hideAgent bool) finding.Finding {
 	if len(r.selectors) == 0 {
 		return finding.Finding{
 			Severity: checks.Notice,
@@ -102,7 +102,7 @@ func withoutIdentity(r refusal, limited bool) finding.Finding {
 		}
 	}
 
-	where, who := describeWorkload(r, limited)
+	where, who := describeWorkload(r, hideAgent)
 	problem := who + " keeps asking for an identity, but is denied. The error is " + r.reason
 	remedy := "if the workload should have that identity, fix the cause of the error"
 	if r.noEntry {
@@ -110,13 +110,12 @@ func withoutIdentity(r refusal, limited bool) finding.Finding {
 		remedy = "if the workload should have an identity, create or correct its entry. Otherwise, no action is needed"
 	}
 	return finding.Finding{
-		Severity: checks.Notice, Subject: where, Problem: problem, Remedy: remedy, Command: explainCommand(r, limited),
-		Cause: finding.EffectOf(r.causeKey()),
+		Severity: checks.Notice, Subject: where, Problem: problem, Remedy: remedy,
+		Command: explainCommand(r, hideAgent), Cause: finding.EffectOf(r.causeKey()),
 	}
 }
 
-// describeWorkload names no agent to a scoped admin.
-func describeWorkload(r refusal, limited bool) (where place.Place, who string) {
+func describeWorkload(r refusal, hideAgent bool) (where place.Place, who string) {
 	if cluster := origin.Value(r.selectors, "k8s:cluster"); cluster != "" {
 		namespace := origin.Value(r.selectors, "k8s:ns")
 		where = place.KubeCluster(cluster).Part("namespace " + namespace + " in")
@@ -133,7 +132,7 @@ func describeWorkload(r refusal, limited bool) (where place.Place, who string) {
 	if provider, _ := identity.ProviderOf(r.selectors); provider != "" {
 		return place.Provider(provider), "a workload" + with
 	}
-	if limited {
+	if hideAgent {
 		return place.General("workload"), "a process" + with
 	}
 	return place.Agent(r.agent), "a process" + with
@@ -141,14 +140,14 @@ func describeWorkload(r refusal, limited bool) (where place.Place, who string) {
 
 // explainCommand names the workload by its selectors, because the audit log may have only counted its request. The
 // result is empty if the check's usual command has to do.
-func explainCommand(r refusal, limited bool) string {
+func explainCommand(r refusal, hideAgent bool) string {
 	if !r.noEntry {
 		return ""
 	}
 
 	command := "countersign entry explain"
 	for _, s := range r.selectors {
-		if !limited || !namesMachine(s) {
+		if !hideAgent || !namesMachine(s) {
 			command += " -s " + shellword.Quote(string(s))
 		}
 	}

@@ -210,15 +210,23 @@ func whyDefaultOutside(s *identity.Scope, record any, d Defaults) string {
 
 // ForeignDefaults returns the kube clusters in which pods of the scope can have a default ID outside it.
 func ForeignDefaults(s *identity.Scope, d Defaults) (names []string) {
-	if all := (identity.Entry{Selectors: s.Selectors}); len(s.Selectors) == 0 || all.NamesProvider() {
-		return nil
-	}
 	for _, k := range d.Clusters {
-		if !hasDefaultIDs(s, s.Selectors, &k, d.TrustDomain) {
+		if slices.ContainsFunc(s.Alternatives(), func(sel []identity.Selector) bool {
+			all := identity.Entry{Selectors: sel}
+			return !all.NamesProvider() && !hasDefaultIDs(s, sel, &k, d.TrustDomain)
+		}) {
 			names = append(names, k.Name)
 		}
 	}
 	return names
+}
+
+// OfPods returns the scope without the alternatives that can also match host processes.
+func OfPods(s identity.Scope) *identity.Scope {
+	s.Selectors = join(slices.DeleteFunc(s.Alternatives(), func(sel []identity.Selector) bool {
+		return !selectsOnlyPods(sel)
+	}))
+	return &s
 }
 
 // hasDefaultIDs reports whether the scope has every default ID of the cluster's pods with these selectors.
@@ -259,6 +267,5 @@ func mayClaim(s *identity.Scope, owner string) bool {
 	if !identity.ByController(owner) {
 		return true
 	}
-	cluster := identity.KubeClusterOf(s.Selectors)
-	return cluster != "" && strings.Split(owner, "/")[1] == cluster
+	return slices.Contains(s.Selectors, identity.Selector("k8s:cluster:"+strings.Split(owner, "/")[1]))
 }

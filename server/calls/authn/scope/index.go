@@ -8,7 +8,7 @@ import (
 )
 
 // This file pairs records with scopes, without comparing each with each. A scope can hold a record only if they share a
-// key: an ID pattern or a secret's prefix. For an entry, the scope's selectors must also be among the entry's. Either
+// key: an ID pattern or a secret's prefix. For an entry, one alternative must also be among its selectors. Either
 // condition alone may be true of all teams, so a search goes by the one that leaves fewer candidates.
 
 // keysOf returns the ID patterns or prefixes of which a scope needs one to hold the record, and an entry's selectors.
@@ -93,7 +93,7 @@ func pick[T any](items []T, at []int) (picked []T) {
 type Index struct {
 	all        Set
 	byKey      positions[string]
-	bySelector positions[identity.Selector] // each scope is under its rarest one
+	bySelector positions[identity.Selector] // each scope is under the rarest one of each alternative
 }
 
 // NewIndex indexes the scopes.
@@ -105,8 +105,8 @@ func NewIndex(all Set) *Index {
 		uses.add(i, s.Selectors...)
 	}
 	for i, s := range all {
-		if len(s.Selectors) > 0 {
-			x.bySelector.add(i, uses.rarest(s.Selectors))
+		for _, sel := range s.Alternatives() {
+			x.bySelector.add(i, uses.rarest(sel))
 		}
 	}
 	return x
@@ -165,11 +165,12 @@ func (x *Records) Within(s *identity.Scope) []any {
 func (x *Records) candidates(s *identity.Scope) []any {
 	keys := keysOfScope(s)
 	found := x.othersByKey.having(keys...)
-	if len(s.Selectors) == 0 { // it has no entries
-		return pick(x.all, found)
+	var rarest []identity.Selector
+	for _, sel := range s.Alternatives() {
+		rarest = append(rarest, x.bySelector.rarest(sel))
 	}
-	if rarest := x.bySelector.rarest(s.Selectors); x.bySelector.count(rarest) < x.entriesByKey.count(keys...) {
-		return pick(x.all, append(found, x.bySelector[rarest]...))
+	if x.bySelector.count(rarest...) < x.entriesByKey.count(keys...) {
+		return pick(x.all, append(found, x.bySelector.having(rarest...)...))
 	}
 	return pick(x.all, append(found, x.entriesByKey.having(keys...)...))
 }

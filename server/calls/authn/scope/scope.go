@@ -62,15 +62,23 @@ func Normalize(td spiffeid.TrustDomain, in identity.Scope) (identity.Scope, erro
 		bad("a scope with selectors or DNS names also needs SPIFFE IDs. Add --id")
 	}
 	s := identity.Scope{
-		Name: in.Name, ManagedBy: in.ManagedBy,
-		Selectors: sorted(in.Selectors), Secrets: sorted(in.Secrets), DNSNames: sorted(in.DNSNames),
+		Name: in.Name, ManagedBy: in.ManagedBy, Secrets: sorted(in.Secrets), DNSNames: sorted(in.DNSNames),
 	}
 	for _, raw := range in.IDs {
 		p, err := parseIDs(td, string(raw))
 		errs, s.IDs = append(errs, err), append(s.IDs, p)
 	}
 	s.IDs = sorted(s.IDs)
-	errs = append(errs, checkSelectors(s.Selectors))
+	alternatives := in.Alternatives()
+	if !slices.Equal(join(alternatives), in.Selectors) {
+		bad("one of the scope's alternatives is empty. Put the word %q only between two selectors", identity.Or)
+	}
+	for i := range alternatives {
+		alternatives[i] = sorted(alternatives[i])
+		errs = append(errs, checkSelectors(alternatives[i]))
+	}
+	slices.SortFunc(alternatives, slices.Compare)
+	s.Selectors = join(slices.CompactFunc(alternatives, slices.Equal))
 	for _, prefix := range s.Secrets {
 		if errs = append(errs, secret.CheckPrefix(prefix)); prefix == secret.Root {
 			bad("a team's scope cannot include all secrets. Use a prefix, such as %s/", s.Name)
@@ -83,6 +91,17 @@ func Normalize(td spiffeid.TrustDomain, in identity.Scope) (identity.Scope, erro
 }
 
 func sorted[T ~string](list []T) []T { return slices.Compact(slices.Sorted(slices.Values(list))) }
+
+// join undoes Scope.Alternatives.
+func join(alternatives [][]identity.Selector) (all []identity.Selector) {
+	for i, sel := range alternatives {
+		if i > 0 {
+			all = append(all, identity.Or)
+		}
+		all = append(all, sel...)
+	}
+	return all
+}
 
 // parseIDs keeps the IDs of members, agents and people out of every scope.
 func parseIDs(td spiffeid.TrustDomain, raw string) (identity.Pattern, error) {
@@ -106,13 +125,13 @@ func checkSelectors(sel []identity.Selector) error {
 		}
 		single := slices.Contains([]string{"k8s:cluster", "k8s:ns", "k8s:sa", "agent:id"}, s.Name())
 		if single && i > 0 && sel[i-1].Name() == s.Name() {
-			return fmt.Errorf("%w: no workload can have both %s and %s, and a workload must match all selectors of a "+
-				"scope. Create a separate scope for each", identity.ErrInvalid, prose.Escape(sel[i-1]), prose.Escape(s))
+			return fmt.Errorf("%w: no workload can have both %s and %s. To make them alternatives, put the word %q "+
+				"between them", identity.ErrInvalid, prose.Escape(sel[i-1]), prose.Escape(s), identity.Or)
 		}
 	}
-	if len(sel) > 0 && !slices.ContainsFunc(sel, identity.Selector.Proven) {
-		return fmt.Errorf("%w: the scope's selectors would match processes on every node. Add an agent selector, "+
-			"such as agent:label:team:shop", identity.ErrInvalid)
+	if !slices.ContainsFunc(sel, identity.Selector.Proven) {
+		return fmt.Errorf("%w: the selectors %s would match processes on every node. Add an agent selector, "+
+			"such as agent:label:team:shop", identity.ErrInvalid, list(sel))
 	}
 	return nil
 }
@@ -127,10 +146,10 @@ func hasSecret(s *identity.Scope, name string) bool {
 	return slices.ContainsFunc(s.Secrets, func(prefix string) bool { return secret.Covers(prefix, name) })
 }
 
-// hasWorkloads reports whether every workload with the selectors is the scope's.
+// hasWorkloads reports whether every workload with the selectors is the scope's. Parts of two alternatives never
+// add up.
 func hasWorkloads(s *identity.Scope, sel []identity.Selector) bool {
-	return len(s.Selectors) > 0 &&
-		!slices.ContainsFunc(s.Selectors, func(x identity.Selector) bool { return !slices.Contains(sel, x) })
+	return slices.ContainsFunc(s.Alternatives(), func(own []identity.Selector) bool { return subset(own, sel) })
 }
 
 // fill replaces each placeholder of a template with its value if the selectors fix that, and otherwise with unknown.
@@ -184,8 +203,10 @@ func Overlap(a, b *identity.Scope) string {
 		if i := slices.IndexFunc(inner.Secrets, func(name string) bool { return hasSecret(outer, name) }); i >= 0 {
 			return "the secrets " + inner.Secrets[i]
 		}
-		if hasWorkloads(outer, inner.Selectors) {
-			return "the workloads with " + list(inner.Selectors)
+		for _, sel := range inner.Alternatives() {
+			if hasWorkloads(outer, sel) {
+				return "the workloads with " + list(sel)
+			}
 		}
 		for _, name := range inner.DNSNames {
 			if len(outer.DNSNames) > 0 && givesOwnNames(outer, name, nil) {

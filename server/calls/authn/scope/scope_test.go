@@ -217,7 +217,7 @@ func TestNormalize(t *testing.T) {
 		"which is reserved":     func(s *identity.Scope) { s.IDs[0] = td + "/countersign/*" },
 		"not in trust domain":   func(s *identity.Scope) { s.IDs[0] = "spiffe://partner.org/a/*" },
 		"a prefix that ends":    func(s *identity.Scope) { s.IDs[0] = td + "/shop*" },
-		"a separate scope":      func(s *identity.Scope) { s.Selectors = selectors("k8s:ns:a k8s:ns:b") },
+		"between them":          func(s *identity.Scope) { s.Selectors = selectors("k8s:ns:a k8s:ns:b") },
 		"on every node":         func(s *identity.Scope) { s.Selectors = selectors("unix:uid:1000") },
 		"unknown kind":          func(s *identity.Scope) { s.Selectors = selectors("k8s:namespace:a") },
 		"all secrets":           func(s *identity.Scope) { s.Secrets[0] = "/" },

@@ -25,6 +25,14 @@ func (set Set) HasWorkload(sel []identity.Selector) bool {
 	return slices.ContainsFunc(set, func(s *identity.Scope) bool { return hasWorkloads(s, sel) })
 }
 
+// HasAgent reports whether an agent has all selectors of an alternative, so that all its workloads are of a scope. It
+// takes the selectors of the agent, or of one of its workloads.
+func (set Set) HasAgent(sel []identity.Selector) bool {
+	return set.HasWorkload(slices.DeleteFunc(slices.Clone(sel), func(x identity.Selector) bool {
+		return !strings.HasPrefix(string(x), "agent:")
+	}))
+}
+
 // HasName reports whether one of the scopes has the name.
 func (set Set) HasName(name string) bool {
 	return slices.ContainsFunc(set, func(s *identity.Scope) bool { return s.Name == name })
@@ -61,6 +69,6 @@ func (set Set) SeesPolicy(prefix, id string) bool {
 // SeesCluster reports whether pods of the kube cluster can be of a scope.
 func (set Set) SeesCluster(name string) bool {
 	return slices.ContainsFunc(set, func(s *identity.Scope) bool {
-		return len(s.Selectors) > 0 && !excludes(s.Selectors, name)
+		return slices.ContainsFunc(s.Alternatives(), func(sel []identity.Selector) bool { return !excludes(sel, name) })
 	})
 }
