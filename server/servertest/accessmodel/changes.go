@@ -82,7 +82,11 @@ func (m *Model) like(record any) any {
 			Require: []string{"repository_owner_id=" + Pick(m, "4711", "4712")},
 		}
 	case *identity.Scope:
-		return &identity.Scope{Name: "shop", IDs: []identity.Pattern{td + "/ns/shop/*"}, Selectors: m.podsOfShop()}
+		selectors := m.podsOfShop()
+		if slices.Contains(selectors, "k8s:sa:web") || len(selectors) == 3 {
+			selectors = append(selectors, identity.Or, "k8s:cluster:west", "k8s:sa:job")
+		}
+		return &identity.Scope{Name: "shop", IDs: []identity.Pattern{td + "/ns/shop/*"}, Selectors: selectors}
 	}
 	k, _ := m.State.KubeCluster(record.(*identity.KubeCluster).Name)
 	return &identity.KubeCluster{

@@ -249,7 +249,15 @@ func alternatives(s *identity.Scope) [][]identity.Selector {
 	if len(s.Selectors) == 0 {
 		return nil
 	}
-	return [][]identity.Selector{s.Selectors}
+	all := [][]identity.Selector{nil}
+	for _, selector := range s.Selectors {
+		if selector == "or" {
+			all = append(all, nil)
+		} else {
+			all[len(all)-1] = append(all[len(all)-1], selector)
+		}
+	}
+	return all
 }
 
 func matches(pattern, name string) bool {
