@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -91,6 +92,8 @@ func (s *Service) recordReport(ctx context.Context, sess *Session, h *holder, m 
 		if sess.proven == nil {
 			agent = sess.agentID
 		}
+		// An agent keeps no order, and the end of a failure must not overtake the failure.
+		slices.SortStableFunc(traffic, func(a, b identity.Traffic) int { return a.Last.Compare(b.Last) })
 		for i := range traffic {
 			s.cfg.CallFailed(agent, &traffic[i])
 		}

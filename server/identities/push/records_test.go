@@ -103,6 +103,16 @@ func TestFailedCallsAreProvenAndNotRecorded(t *testing.T) {
 		if records := r.member.Audit.Find(audit.Connect, audit.OK); len(told) != 1 || len(records) > 0 {
 			t.Errorf("the check was told %v, and the records are %v, want one failure and no record", told, records)
 		}
+
+		told = nil
+		m := failures(2, db)
+		m.Traffic[1].Kind = m.Traffic[0].Kind
+		earlier := api.TimeToWire(api.TimeFromWire(m.Traffic[0].Last).Add(-10 * time.Second))
+		m.Traffic[1].First, m.Traffic[1].Last = earlier, earlier
+		wantRecorded(t, p.report(m))
+		if len(told) != 2 || !told[0].Last.Before(told[1].Last) {
+			t.Errorf("the check was told %v, want both failures, the earlier one first", told)
+		}
 	})
 }
 
