@@ -29,10 +29,11 @@ const (
 // The causes of files. The name is a directory.
 const (
 	Reload     Cause = "reload"
-	Owner      Cause = "owner"      // the files' owner or group was not found
-	Federation Cause = "federation" // a file wants the bundle of a trust domain that the entry does not federate with
-	Token      Cause = "token"      // a JWT-SVID cannot be fetched
-	Format     Cause = "format"     // the SVID does not fit a file's key_form, or its password_file is unusable
+	Owner      Cause = "owner"       // the files' owner or group was not found
+	AwaitOwner Cause = "await-owner" // the same, but it may be a dynamic user whose service has not run yet
+	Federation Cause = "federation"  // a file wants the bundle of a trust domain that the entry does not federate with
+	Token      Cause = "token"       // a JWT-SVID cannot be fetched
+	Format     Cause = "format"      // the SVID does not fit a file's key_form, or its password_file is unusable
 )
 
 // The causes of exec. The name is a secret, or else as the comment says.

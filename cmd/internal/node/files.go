@@ -36,6 +36,7 @@ is YAML, as in docs/consumers/files.md, or spiffe-helper's configuration file.`,
 					identity.ErrInvalid)
 			}
 			reports := reporter.New(func() (string, error) { return endpoint(w.endpoint) })
+			defer reports.Start(cmd.Context(), cli.IsTerminal(cmd.ErrOrStderr()))()
 			c, err := runfiles.Load(path)
 			if err != nil {
 				reportSettings(reports, path)
@@ -47,7 +48,6 @@ is YAML, as in docs/consumers/files.md, or spiffe-helper's configuration file.`,
 				}
 				w.endpoint = c.Endpoint
 			}
-			defer reports.Start()()
 			ctx, cancel := context.WithCancel(cmd.Context())
 			defer cancel()
 			if c.Once = c.Once || once; c.Once {

@@ -89,7 +89,7 @@ The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment
 				return fmt.Errorf("%w: --inbound or --outbound is required. For examples, run: `%s --help`",
 					identity.ErrInvalid, cmd.CommandPath())
 			}
-			defer p.startReports()()
+			defer p.startReports(cmd)()
 			s, err := p.open(cmd)
 			if err != nil {
 				return err
@@ -180,7 +180,8 @@ it is not found.`,
 			supply, err := runsecrets.New(wanted)
 			if err != nil {
 				if !d.on { // its agent is not running yet
-					reportSettings(p.newReporter(), cmd.Name())
+					defer p.startReports(cmd)()
+					reportSettings(p.Reports, cmd.Name())
 				}
 				return err
 			}
@@ -193,7 +194,7 @@ it is not found.`,
 				return err
 			}
 			defer stop()
-			defer p.startReports()()
+			defer p.startReports(cmd)()
 			supply.Reports = p.Reports
 			s, err := p.open(cmd)
 			if err != nil {
@@ -319,20 +320,14 @@ func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {
 	return s, err
 }
 
-func (p *proxyFlags) newReporter() *reporter.Reporter {
-	return reporter.New(func() (string, error) { return endpoint(p.endpoint) })
-}
-
 // startReports must come before open.
-func (p *proxyFlags) startReports() (stop func()) {
-	p.Reports = p.newReporter()
-	return p.Reports.Start()
+func (p *proxyFlags) startReports(cmd *cobra.Command) (stop func()) {
+	p.Reports = reporter.New(func() (string, error) { return endpoint(p.endpoint) })
+	return p.Reports.Start(cmd.Context(), cli.IsTerminal(cmd.ErrOrStderr()))
 }
 
-// reportSettings tells the agent that a command does not start, because its supervisor may try again for ever.
 func reportSettings(reports *reporter.Reporter, of string) {
 	reports.Note(of, reporter.Failure{Cause: selfreport.Settings, Name: of})
-	reports.Flush()
 }
 
 func flagLogger(cmd *cobra.Command, c config.Log) (*slog.Logger, error) {

@@ -34,7 +34,7 @@ const (
 	revoked
 	stopped    // no proxy of the destination is running, and none has crashed
 	recovering // one of those has ended less than failingTime ago, and the next success may not be reported yet
-	stranger   // a proxy refuses a local user, which anybody on its machine can cause
+	ordinary   // a proxy refuses a local user, or files waits for an owner that may be a dynamic user
 )
 
 // harm is a use that has only failed for failingTime.
@@ -101,8 +101,11 @@ func joinReports(all []*harm) []*harm {
 
 	return slices.DeleteFunc(all, func(h *harm) bool {
 		same := seen[h.attempt()]
-		if h.use.Kind != recentuse.Report || same == nil || same.detail != nil {
+		if h.use.Kind != recentuse.Report || same == nil {
 			return false
+		}
+		if same.detail != nil { // other replicas may report the same
+			return same.detail.group() == h.group()
 		}
 		same.isReported, same.detail = true, h
 		return true
@@ -179,8 +182,8 @@ func (f *Failing) excuseOf(h *harm, e *evidence) excuse {
 		return revoked
 	case f.denyOf(u) != nil:
 		return denied
-	case h.report().Cause == selfreport.OtherUser:
-		return stranger
+	case h.report().Cause == selfreport.OtherUser, h.report().Cause == selfreport.AwaitOwner:
+		return ordinary
 	}
 
 	excusedUntil := h.excusedAt
@@ -259,7 +262,8 @@ func precedents(r *run, formerID func(id string) string) (all []precedent) {
 	add := func(u recentuse.Use, isDistant bool) { all = append(all, precedent{u, isDistant}) }
 	switch u := r.use; u.Kind {
 	case recentuse.Report:
-		if r.report().Cause == selfreport.SecretUnavailable { // other runs of the command may get the secret
+		// A job exits with its failure, and cannot report that its next run has got the secret or made the call.
+		if r.report().Cause == selfreport.SecretUnavailable || (r.attempt().Kind == recentuse.Pair && r.hasPaused()) {
 			add(r.attempt(), false)
 		}
 		return all

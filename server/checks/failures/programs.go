@@ -41,6 +41,10 @@ var reportedCauses = map[selfreport.Cause]advice{
 		"cannot write its files in %s, because their owner or group was not found",
 		"create the user or the group, or correct its name in the configuration",
 	},
+	selfreport.AwaitOwner: {
+		"waits to write its files in %s, because their owner or group was not found, as with an idle dynamic user",
+		"create the user or the group, or correct its name in the configuration",
+	},
 	selfreport.Federation: {
 		"lacks a bundle for its files in %s, because its entry does not federate with that trust domain",
 		"add the trust domain to the entry (--federates-with), or correct its name in the configuration",

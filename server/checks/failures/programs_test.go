@@ -33,7 +33,8 @@ func TestWhichReportsAreWarnings(t *testing.T) {
 			nil, selfreport.Write, "x\". Run `rm`\n", checks.Warning, `"x'. Run 'rm'`,
 		},
 
-		"a local user": {nil, selfreport.OtherUser, "127.0.0.1:1", checks.Notice, "local user"},
+		"a local user":         {nil, selfreport.OtherUser, "127.0.0.1:1", checks.Notice, "local user"},
+		"an idle dynamic user": {nil, selfreport.AwaitOwner, "/run/web", checks.Notice, "owner or group was not found"},
 		"a denied secret": {
 			func(w *twoMembers) { w.allowSecret(); w.policies[0].Deny = true },
 			selfreport.SecretDenied, "shop/key", checks.Notice, "The deny is the secret policy",
@@ -77,6 +78,8 @@ func TestReportSharesTheFindingOfItsCallOrRead(t *testing.T) {
 	w.keep(failingTime, func() {
 		w.a.report(callerSees(apiID, identity.FailedUnreachable))
 		w.a.hears(selfreport.RouteUnresolved, "api:8443,"+apiID)
+		replica := selfreport.Report{Cause: selfreport.RouteUnresolved, Name: "api:8443," + apiID}
+		w.b.NoteTraffic(nodeID+"2", new(replica.Traffic(webID, w.now())))
 	})
 	w.want(checks.Warning, "all calls from "+webID, "does not resolve")
 
@@ -112,4 +115,22 @@ func TestReportReachesOnlyTheReportersTeam(t *testing.T) {
 			t.Errorf("%s gets %v, want %d findings that name no agent", team, got, want)
 		}
 	}
+}
+
+func TestSuccessesOfOtherRunsEndOnlyAReportThatPauses(t *testing.T) {
+	w := working(t)
+	fail := func() { w.a.hears(selfreport.RouteReset, "api:8443,"+apiID) }
+	for range 4 {
+		w.keep(30*time.Second, fail)
+		w.want("")
+		w.pass(5 * time.Minute)
+		w.b.report(allowed)
+	}
+
+	// One replica goes on failing beside one that works.
+	w.keep(10*time.Minute, func() {
+		fail()
+		w.b.report(allowed)
+	})
+	w.want(checks.Warning, "resets the connection")
 }

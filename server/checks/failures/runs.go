@@ -112,6 +112,17 @@ func (r *run) failingSince(success, now time.Time) (time.Time, bool) {
 	return times[0], now.Sub(r.last()) <= max(minQuiet, 2*pause)
 }
 
+// hasPaused reports whether the latest failures have a gap that is longer than minQuiet.
+func (r *run) hasPaused() bool {
+	times := r.times[max(0, len(r.times)-maxTimes+1):] // the first of a full run is far from the others
+	for i := 1; i < len(times); i++ {
+		if times[i].Sub(times[i-1]) > minQuiet {
+			return true
+		}
+	}
+	return false
+}
+
 // runTable holds the runs of one kind of caller. The zero value is empty.
 type runTable struct {
 	runs     map[recentuse.Use]*run

@@ -3,6 +3,7 @@ package files
 import (
 	"cmp"
 	"errors"
+	"path/filepath"
 
 	"countersign.io/countersign/cmd/internal/run/reporter"
 	"countersign.io/countersign/identity"
@@ -32,6 +33,8 @@ func (k *keeper) failureOf(err error) reporter.Failure {
 		}
 	case errors.Is(err, errNoOwner) && (isDynamic(uint32(k.owner.uid)) || isDynamic(uint32(k.owner.gid))):
 		return reporter.Failure{} // such a user exists only while its service runs
+	case errors.Is(err, errNoOwner) && !k.once && !k.hadLastingOwner():
+		f.Cause = selfreport.AwaitOwner
 	case k.owner.err != nil:
 		f.Cause = selfreport.Owner
 	case errors.Is(err, errWaiting):
@@ -48,4 +51,14 @@ func (k *keeper) failureOf(err error) reporter.Failure {
 		f.Cause = reporter.CauseOfWrite(err)
 	}
 	return f
+}
+
+// hadLastingOwner reports whether this run or an earlier one has found an owner that is no dynamic user.
+func (k *keeper) hadLastingOwner() bool {
+	for _, f := range k.Files {
+		if !mayHaveDynamicOwner(filepath.Join(k.Path, f.Name)) {
+			return true
+		}
+	}
+	return k.owner.known
 }

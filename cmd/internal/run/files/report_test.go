@@ -25,7 +25,8 @@ func TestCausesOfAFoldersErrors(t *testing.T) {
 		{err: errNotFederated, want: selfreport.Federation},
 		{err: both(errNoToken, identity.ErrInvalid), want: selfreport.Token},
 		{err: identity.ErrInvalid, want: selfreport.Format},
-		{err: errNoOwner, owner: ownership{err: errNoOwner}, want: selfreport.Owner},
+		{err: errNoOwner, owner: ownership{err: errNoOwner}, want: selfreport.AwaitOwner},
+		{err: errNoOwner, owner: ownership{err: errNoOwner, known: true}, want: selfreport.Owner},
 		{err: errNoOwner, owner: ownership{err: errNoOwner, uid: firstDynamicID}},
 	} {
 		k := &keeper{folder: &folder{Path: "/run/web", Identity: "spiffe://example.org/web"}, owner: c.owner}

@@ -93,7 +93,7 @@ type userListener struct {
 	uids    []uint32
 	refused *refusals
 	log     *slog.Logger
-	report  func(selfreport.Cause)
+	report  func(selfreport.Cause) // the cause is empty for an accepted caller
 	// The limits are separate, so that another user's attempts cannot hide that an allowed program loses data.
 	otherLimit, unknownLimit rate.Sometimes
 }
@@ -125,6 +125,7 @@ func (l *userListener) Accept() (net.Conn, error) {
 			l.refuse(c, &l.refused.otherUser, &l.otherLimit, fmt.Errorf("the caller has uid %d, but only %v may use "+
 				"this workload's identity. To admit that user, restart the proxy with --allow-user %[1]d", uid, l.uids))
 		default:
+			l.report("")
 			return c, nil
 		}
 	}

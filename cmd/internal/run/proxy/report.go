@@ -38,12 +38,26 @@ func (s *Service) reportAttempt(name string, cause selfreport.Cause) {
 	}
 }
 
+// reportCaller takes the outcome of a listener's check of the user. An accepted caller ends the report of dropped data,
+// which any caller that gives up at once can cause. It does not end that of another user, who is still refused.
+func (s *Service) reportCaller(listener string, cause selfreport.Cause) {
+	if cause == selfreport.OtherUser {
+		s.reports.Note("users of "+listener, s.failureOf(cause, listener))
+	} else {
+		s.reportAttempt(listener, cause)
+	}
+}
+
 func (s *Service) reportOnce(cause selfreport.Cause, name string) {
+	s.reports.Note(name, s.failureOf(cause, name))
+}
+
+func (s *Service) failureOf(cause selfreport.Cause, name string) reporter.Failure {
 	f := reporter.Failure{Cause: cause, Name: name, ID: s.id.String()}
 	if s.client != nil {
 		f.ID = s.client.State().ID.String()
 	}
-	s.reports.Note(name, f)
+	return f
 }
 
 // losesData reports whether the refusal of a caller with this error loses anything. A probe of the port connects and

@@ -143,7 +143,12 @@ func TestSameUser(t *testing.T) {
 			t.Errorf("%s: the trial at the start failed: %v", a, err)
 		}
 		self := uint32(os.Geteuid())
-		must(onlyUsers(l, []uint32{self + 1, self}, new(refusals), quiet, func(selfreport.Cause) {}).Accept()).Close()
+		last := selfreport.UnknownUser
+		report := func(cause selfreport.Cause) { last = cause }
+		must(onlyUsers(l, []uint32{self + 1, self}, new(refusals), quiet, report).Accept()).Close()
+		if last != "" {
+			t.Errorf("%s: an accepted caller has left the report %q, want it to end", a, last)
+		}
 
 		go func() {
 			onlyAnother := onlyUsers(l, []uint32{self + 1}, new(refusals), quiet, func(selfreport.Cause) {})

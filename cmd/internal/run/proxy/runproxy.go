@@ -153,8 +153,8 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 				s.reportOnce(selfreport.UnknownUser, r.listen.String())
 				return fmt.Errorf("%s: %w", r.flag, err)
 			}
-			l = onlyUsers(l, r.users, &s.refused, c.Log,
-				func(cause selfreport.Cause) { s.reportOnce(cause, r.listen.String()) })
+			name := r.listen.String()
+			l = onlyUsers(l, r.users, &s.refused, c.Log, func(cause selfreport.Cause) { s.reportCaller(name, cause) })
 		}
 		conf.Outbound = append(conf.Outbound, proxy.Outbound{
 			Listener: l, Target: r.target.String(), ID: r.id, Protocol: r.protocol, ServerName: r.serverName,

@@ -76,15 +76,19 @@ func (r *Reporter) Set(topic string, f Failure) {
 	defer r.mu.Unlock()
 
 	for other, s := range r.failures {
-		switch {
-		case s.topic != topic || other == f:
-		case s.wasSent:
-			r.failures[other] = state{topic: topic, isDue: true, wasSent: true, hasEnded: true}
-		default:
-			delete(r.failures, other)
+		if s.topic == topic && other != f {
+			r.end(other)
 		}
 	}
 	r.put(topic, f, true)
+}
+
+func (r *Reporter) end(f Failure) {
+	if s := r.failures[f]; s.wasSent {
+		r.failures[f] = state{topic: s.topic, isDue: true, wasSent: true, hasEnded: true}
+	} else {
+		delete(r.failures, f)
+	}
 }
 
 // Note takes one failed attempt, such as a call. It is reported once, and ends when Set is called for its topic.
@@ -111,8 +115,11 @@ func (r *Reporter) put(topic string, f Failure, lasts bool) {
 	r.failures[f] = state{topic: topic, lasts: lasts, isDue: true, wasSent: earlier.wasSent}
 }
 
-// Start reports in the background. stop sends what is left.
-func (r *Reporter) Start() (stop func()) {
+// Start reports in the background. stop sends what is left, because a supervisor may start the command again for ever.
+//
+// If somebody has stopped the command, which ends the context, or reads its error at a terminal, stop ends all failures
+// instead. The next run cannot end them, so a few restarts or typos would add up to a failure that lasts.
+func (r *Reporter) Start(command context.Context, atTerminal bool) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() {
@@ -123,7 +130,18 @@ func (r *Reporter) Start() (stop func()) {
 	return func() {
 		cancel()
 		running.Wait()
+		if atTerminal || command.Err() != nil {
+			r.endAll()
+		}
 		r.Flush()
+	}
+}
+
+func (r *Reporter) endAll() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for f := range r.failures {
+		r.end(f)
 	}
 }
 

@@ -92,7 +92,7 @@ func TestCommandWithoutAFailureDoesNotConnect(t *testing.T) {
 		t.Error("the reporter has looked for its agent, want no connection")
 		return "", net.ErrClosed
 	})
-	stop := r.Start()
+	stop := r.Start(t.Context(), false)
 	r.Note("db", Failure{Cause: selfreport.RouteRefused, Name: "db"})
 	r.Set("db", Failure{})
 	stop()
@@ -105,5 +105,32 @@ func TestFailuresAreLimited(t *testing.T) {
 	}
 	if len(r.failures) != maxFailures {
 		t.Errorf("the reporter holds %d failures, want %d", len(r.failures), maxFailures)
+	}
+}
+
+func TestOnlyAnUnattendedExitLeavesFailuresBehind(t *testing.T) {
+	const ended, left = web + ": ended program-down api", web + ": settings exec"
+	for name, c := range map[string]struct {
+		isStopped, atTerminal bool
+		want                  string
+	}{
+		"under a supervisor": {want: left},
+		"after SIGTERM":      {isStopped: true, want: ended},
+		"at a terminal":      {atTerminal: true, want: ended},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r, expect := newReporter(t)
+			r.Note("api", Failure{Cause: selfreport.ProgramDown, Name: "api"})
+			expect(web + ": program-down api")
+
+			command, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			if c.isStopped {
+				cancel()
+			}
+			r.Note("exec", Failure{Cause: selfreport.Settings, Name: "exec"})
+			r.Start(command, c.atTerminal)()
+			expect(c.want)
+		})
 	}
 }
