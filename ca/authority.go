@@ -1,10 +1,9 @@
 package ca
 
 import (
-	"context"
 	"crypto"
 	"crypto/ecdsa"
-	"crypto/elliptic"
+	"crypto/mldsa"
 	"crypto/rand"
 	"crypto/rsa"
 	"crypto/sha256"
@@ -15,23 +14,13 @@ import (
 	"math/big"
 	"net"
 	"net/url"
+	"slices"
 	"strings"
 	"time"
 
-	casapi "github.com/smallstep/certificates/cas/apiv1"
-	"github.com/smallstep/certificates/cas/softcas"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
-	kmsapi "go.step.sm/crypto/kms/apiv1"
-	"go.step.sm/crypto/kms/softkms"
-	"go.step.sm/crypto/x509util"
 
 	"countersign.io/countersign/identity"
-)
-
-// The algorithms of a JWT authority.
-const (
-	ES256 = "ES256"
-	RS256 = "RS256"
 )
 
 // checkTrustDomain refuses the few trust domain names that SPIFFE allows and RFC 5280 section 4.2.1.10 cannot put
@@ -51,71 +40,84 @@ func checkTrustDomain(td spiffeid.TrustDomain) error {
 	return nil
 }
 
-// NewX509Authority makes a root of the trust domain: P-256, self-signed, valid from shortly before now until now+ttl.
+// NewX509Authority makes a root of the trust domain: self-signed, valid from shortly before now until now+ttl.
 // The record is active and has no SealedKey: seal pkcs8 (PKCS #8 DER) into it, and clear pkcs8.
-func NewX509Authority(td spiffeid.TrustDomain, ttl time.Duration,
+func NewX509Authority(td spiffeid.TrustDomain, alg identity.Algorithm, ttl time.Duration,
 	now time.Time) (a identity.Authority, pkcs8 []byte, err error) {
-	return newX509Authority(td, kmsapi.ECDSAWithSHA256, ttl, now)
+	key, err := alg.GenerateKey()
+	if err != nil {
+		return a, nil, fmt.Errorf("creating an X.509 authority: %w", err)
+	}
+	defer clearKey(key)
+	if a, err = newRoot(td, key, ttl, now); err != nil {
+		return a, nil, fmt.Errorf("creating an X.509 authority: %w", err)
+	}
+	return newAuthority(a, key)
 }
 
 // NewX509AuthorityAt makes a root of the trust domain, as NewX509Authority does, with a key that stays where it is: in
-// the KMS or HSM at uri, which every member must be able to use. It must be P-256 or P-384. The record is active.
+// the KMS or HSM at uri, which every member must be able to use. The record is active.
 // Errors wrap identity.ErrInvalid where the key or the URI is at fault, and otherwise the signer's error.
 func NewX509AuthorityAt(td spiffeid.TrustDomain, signer crypto.Signer, uri string, ttl time.Duration,
 	now time.Time) (identity.Authority, error) {
-	a, err := newX509AuthorityAt(td, signer, uri, ttl, now)
-	if err != nil {
-		return identity.Authority{}, fmt.Errorf("creating an X.509 authority with the key at %s: %w", uri, err)
+	if uri == "" || signer == nil {
+		return identity.Authority{}, fmt.Errorf("%w: the authority's signing key or its URI is missing. This is a "+
+			"bug in the calling program", identity.ErrInvalid)
 	}
+	a, err := newRoot(td, signer, ttl, now)
+	if err != nil {
+		return a, fmt.Errorf("creating an X.509 authority with the key at %s: %w", uri, err)
+	}
+	a.KeyURI = uri
 	return a, nil
 }
 
-func newX509AuthorityAt(td spiffeid.TrustDomain, signer crypto.Signer, uri string, ttl time.Duration,
+// newRoot returns the record of a self-signed authority, without its private key.
+func newRoot(td spiffeid.TrustDomain, key crypto.Signer, ttl time.Duration,
 	now time.Time) (a identity.Authority, err error) {
 	if err := checkAuthorityTTL(td, ttl); err != nil {
 		return a, err
 	}
-	if uri == "" || signer == nil {
-		return a, fmt.Errorf("%w: the authority's signing key or its URI is missing. This is a bug in the calling "+
-			"program", identity.ErrInvalid)
+	if !isCAKey(key.Public()) {
+		return a, fmt.Errorf("%w: %s", identity.ErrInvalid, caKeyRule)
 	}
-	pub := signer.Public()
-	if !isEC(pub) {
-		return a, fmt.Errorf("%w: the authority's key (%T) is not an ECDSA P-256 or P-384 key. Create a key of one "+
-			"of those types",
-			identity.ErrInvalid, pub)
-	}
-	tmpl := rootTemplate(td, ttl, now)
-	if tmpl.SubjectKeyId, err = x509util.GenerateSubjectKeyID(pub); err != nil {
-		return a, fmt.Errorf("%w: computing the subject key ID: %v", identity.ErrInvalid, err)
-	}
-	// x509 verifies the signature, so that a KMS that signs with another key is found out here.
-	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, pub, signer)
+	tmpl := caTemplate(td, td.Name(), now.Add(-backdate), now.Add(ttl))
+	cert, err := signCA(tmpl, tmpl, key.Public(), key)
 	if err != nil {
-		return a, fmt.Errorf("signing: %w", err)
+		return a, err
 	}
-	cert, err := x509.ParseCertificate(der)
-	if err != nil {
-		return a, fmt.Errorf("parsing the signed certificate: %w", err)
-	}
+	// Nobody trusts the key yet, so here the lint may come after the signature.
 	if err := asError(Lint(td, cert, KindRoot)); err != nil {
 		return a, err
 	}
-	a = x509Record(cert)
-	a.KeyURI = uri
-	if a.PublicKey, err = x509.MarshalPKIXPublicKey(pub); err != nil {
-		return identity.Authority{}, fmt.Errorf("encoding the public key: %w", err)
-	}
-	return a, nil
+	return x509Record(cert), nil
 }
 
-// x509Record is an active authority's record, without its key.
+// signCA signs the certificate of a CA. x509 verifies the signature, so a KMS that signs with another key is found out.
+func signCA(tmpl, parent *x509.Certificate, pub crypto.PublicKey, signer crypto.Signer) (*x509.Certificate, error) {
+	var err error
+	if _, tmpl.SubjectKeyId, err = encodePublicKey(pub); err != nil {
+		return nil, err
+	}
+	der, err := x509.CreateCertificate(rand.Reader, tmpl, parent, pub, signer)
+	if err != nil {
+		return nil, fmt.Errorf("signing: %w", err)
+	}
+	cert, err := x509.ParseCertificate(der)
+	if err != nil {
+		return nil, fmt.Errorf("parsing the signed certificate: %w", err)
+	}
+	return cert, nil
+}
+
+// x509Record is an active authority's record, without its private key.
 func x509Record(cert *x509.Certificate) identity.Authority {
 	return identity.Authority{
 		ID:        hex.EncodeToString(cert.SubjectKeyId),
 		Kind:      identity.AuthorityX509,
 		State:     identity.AuthorityActive,
 		Cert:      cert.Raw,
+		PublicKey: cert.RawSubjectPublicKeyInfo,
 		NotBefore: cert.NotBefore,
 		NotAfter:  cert.NotAfter,
 	}
@@ -132,76 +134,42 @@ func checkAuthorityTTL(td spiffeid.TrustDomain, ttl time.Duration) error {
 	return nil
 }
 
-func rootTemplate(td spiffeid.TrustDomain, ttl time.Duration, now time.Time) *x509.Certificate {
-	return caTemplate(td, td.Name(), now.Add(-backdate), now.Add(ttl))
-}
-
-func newX509Authority(td spiffeid.TrustDomain, alg kmsapi.SignatureAlgorithm, ttl time.Duration,
+// NewJWTAuthority makes a JWT signing key of the trust domain, to be used from now until now+ttl. The record is active
+// and has no SealedKey: seal pkcs8 (PKCS #8 DER) into it, and clear pkcs8.
+func NewJWTAuthority(alg identity.Algorithm, ttl time.Duration,
 	now time.Time) (a identity.Authority, pkcs8 []byte, err error) {
-	if err := checkAuthorityTTL(td, ttl); err != nil {
-		return a, nil, fmt.Errorf("creating an X.509 authority: %w", err)
-	}
-	tmpl := rootTemplate(td, ttl, now)
-	resp, err := createCA(&casapi.CreateCertificateAuthorityRequest{
-		Type: casapi.RootCA, Template: tmpl, Lifetime: ttl,
-		CreateKey: &kmsapi.CreateKeyRequest{SignatureAlgorithm: alg},
-	})
-	if err != nil {
-		return a, nil, fmt.Errorf("creating an X.509 authority: %w", err)
-	}
-	defer clearKey(resp.PrivateKey)
-	// Nobody trusts the key yet, so here the lint may come after the signature.
-	if err := asError(Lint(td, resp.Certificate, KindRoot)); err != nil {
-		return a, nil, fmt.Errorf("creating an X.509 authority: %w", err)
-	}
-	return newAuthority(x509Record(resp.Certificate), resp.PublicKey, resp.PrivateKey)
-}
-
-// NewJWTAuthority makes a JWT signing key of the trust domain for alg, ES256 or RS256 (RSA-2048), to be used from
-// now until now+ttl. The record is active and has no SealedKey: seal pkcs8 (PKCS #8 DER) into it, and clear pkcs8.
-func NewJWTAuthority(alg string, ttl time.Duration, now time.Time) (a identity.Authority, pkcs8 []byte, err error) {
-	req := &kmsapi.CreateKeyRequest{SignatureAlgorithm: kmsapi.ECDSAWithSHA256}
-	switch alg {
-	case ES256:
-	case RS256:
-		req.SignatureAlgorithm, req.Bits = kmsapi.SHA256WithRSA, minRSABits
-	default:
-		return a, nil, fmt.Errorf("creating a JWT authority: %w: algorithm %q must be %s or %s",
-			identity.ErrInvalid, alg, ES256, RS256)
+	if alg.JWT() == "" {
+		return a, nil, fmt.Errorf("creating a JWT authority: %w: a key of type %q cannot sign JWT-SVIDs",
+			identity.ErrInvalid, alg)
 	}
 	if ttl < identity.MinTTL {
 		return a, nil, fmt.Errorf("creating a JWT authority: %w: TTL %v must be at least %v",
 			identity.ErrInvalid, ttl, identity.MinTTL)
 	}
-	keys, err := softkms.New(context.Background(), kmsapi.Options{})
-	if err != nil {
-		return a, nil, fmt.Errorf("creating a JWT authority: %w", err)
-	}
-	resp, err := keys.CreateKey(req)
+	key, err := alg.GenerateKey()
 	if err != nil {
 		return a, nil, fmt.Errorf("generating the key of a JWT authority: %w", err)
 	}
-	defer clearKey(resp.PrivateKey)
+	defer clearKey(key)
 	return newAuthority(identity.Authority{
 		Kind:      identity.AuthorityJWT,
 		NotBefore: now.Add(-backdate).UTC().Truncate(time.Second),
 		NotAfter:  now.Add(ttl).UTC().Truncate(time.Second),
-	}, resp.PublicKey, resp.PrivateKey)
+	}, key)
 }
 
 // newAuthority completes an active authority's record with its key. A jwt authority's ID comes from the key.
-func newAuthority(a identity.Authority, pub crypto.PublicKey,
-	priv crypto.PrivateKey) (identity.Authority, []byte, error) {
+func newAuthority(a identity.Authority, key crypto.Signer) (identity.Authority, []byte, error) {
 	var err error
 	a.State = identity.AuthorityActive
-	if a.PublicKey, err = x509.MarshalPKIXPublicKey(pub); err != nil {
+	if a.PublicKey, err = x509.MarshalPKIXPublicKey(key.Public()); err != nil {
 		return identity.Authority{}, nil, fmt.Errorf("encoding the authority's public key: %w", err)
 	}
 	if a.Kind == identity.AuthorityJWT {
 		sum := sha256.Sum256(a.PublicKey)
 		a.ID = hex.EncodeToString(sum[:16])
 	}
-	pkcs8, err := x509.MarshalPKCS8PrivateKey(priv)
+	pkcs8, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		return identity.Authority{}, nil, fmt.Errorf("encoding the authority's key: %w", err)
 	}
@@ -215,6 +183,8 @@ func clearKey(key crypto.PrivateKey) {
 	case *ecdsa.PrivateKey:
 		//lint:ignore SA1019 there is no other way to clear it
 		clear(key.D.Bits())
+	case *mldsa.PrivateKey:
+		*key = mldsa.PrivateKey{}
 	case *rsa.PrivateKey:
 		clear(key.D.Bits())
 		for _, p := range append([]*big.Int{key.Precomputed.Dp, key.Precomputed.Dq, key.Precomputed.Qinv},
@@ -228,7 +198,7 @@ func clearKey(key crypto.PrivateKey) {
 
 // caTemplate is a CA certificate of the trust domain: its SPIFFE ID has no path (X509-SVID section 3.2). The subject is
 // there because RFC 5280 section 4.1.2.6 wants a CA to have one, and its serial number is random, so that verifiers
-// that look issuers up by name never find two candidates. softcas changes a template, so make one for each use.
+// that look issuers up by name never find two candidates.
 func caTemplate(td spiffeid.TrustDomain, name string, notBefore, notAfter time.Time) *x509.Certificate {
 	var unique [8]byte
 	rand.Read(unique[:])
@@ -259,18 +229,6 @@ func newSerial() *big.Int {
 	}
 }
 
-func createCA(req *casapi.CreateCertificateAuthorityRequest) (*casapi.CreateCertificateAuthorityResponse, error) {
-	keys, err := softkms.New(context.Background(), kmsapi.Options{})
-	if err != nil {
-		return nil, err
-	}
-	cas, err := softcas.New(context.Background(), casapi.Options{IsCreator: true, KeyManager: keys})
-	if err != nil {
-		return nil, err
-	}
-	return cas.CreateCertificateAuthority(req)
-}
-
 // openSigner opens an authority's signer and checks that its public key matches the record.
 func openSigner(a *identity.Authority, pub crypto.PublicKey,
 	open func(identity.Authority) (crypto.Signer, error)) (crypto.Signer, error) {
@@ -286,7 +244,7 @@ func openSigner(a *identity.Authority, pub crypto.PublicKey,
 		return nil, fmt.Errorf("%w: the function that loads the authority's private key returned no key. This is a "+
 			"bug in the calling program", identity.ErrInvalid)
 	}
-	if p, ok := signer.Public().(interface{ Equal(crypto.PublicKey) bool }); !ok || !p.Equal(pub) {
+	if !isKeyOf(signer, pub) {
 		return nil, fmt.Errorf("%w: the authority's private key does not match its stored public key, so the "+
 			"authority cannot sign. If the key is in a KMS or HSM, check whether it was replaced",
 			identity.ErrInvalid)
@@ -294,7 +252,13 @@ func openSigner(a *identity.Authority, pub crypto.PublicKey,
 	return signer, nil
 }
 
-func isEC(pub crypto.PublicKey) bool {
-	k, ok := pub.(*ecdsa.PublicKey)
-	return ok && (k.Curve == elliptic.P256() || k.Curve == elliptic.P384())
+func isKeyOf(signer crypto.Signer, pub crypto.PublicKey) bool {
+	own, ok := signer.Public().(interface{ Equal(crypto.PublicKey) bool })
+	return ok && own.Equal(pub)
+}
+
+const caKeyRule = "a CA key must be P-256, P-384 or ML-DSA-65"
+
+func isCAKey(pub crypto.PublicKey) bool {
+	return CheckPublicKey(pub) == nil && slices.Contains(identity.AuthorityAlgorithms(), identity.AlgorithmOf(pub))
 }

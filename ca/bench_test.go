@@ -94,8 +94,8 @@ func BenchmarkSoftCASCreateLeaf(b *testing.B) {
 }
 
 func BenchmarkIssueJWT(b *testing.B) {
-	for _, alg := range []string{ES256, RS256} {
-		b.Run(alg, func(b *testing.B) {
+	for _, alg := range []identity.Algorithm{identity.P256, identity.P384, identity.MLDSA65, identity.RSA2048} {
+		b.Run(string(alg), func(b *testing.B) {
 			r := newRig(b)
 			if err := r.set(r.x, r.newJWT(b, alg, time.Hour)); err != nil {
 				b.Fatal(err)

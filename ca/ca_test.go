@@ -22,7 +22,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/spiffetls/tlsconfig"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
-	kmsapi "go.step.sm/crypto/kms/apiv1"
 
 	"countersign.io/countersign/identity"
 )
@@ -75,7 +74,7 @@ func TestUnusualTrustDomains(t *testing.T) {
 			t.Errorf("%.40s: %v", name, err)
 			continue
 		}
-		a, key, err := NewX509Authority(td, time.Hour, time.Now())
+		a, key, err := NewX509Authority(td, identity.P256, time.Hour, time.Now())
 		if err != nil {
 			t.Errorf("%.40s: %v", name, err)
 			continue
@@ -89,10 +88,8 @@ func TestUnusualTrustDomains(t *testing.T) {
 
 func TestNewX509Authority(t *testing.T) {
 	now := newClock().now()
-	for name, alg := range map[string]kmsapi.SignatureAlgorithm{
-		"P-256": kmsapi.ECDSAWithSHA256, "P-384": kmsapi.ECDSAWithSHA384,
-	} {
-		a, pkcs8, err := newX509Authority(testTD(), alg, time.Hour, now)
+	for _, name := range identity.AuthorityAlgorithms() {
+		a, pkcs8, err := NewX509Authority(testTD(), name, time.Hour, now)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -110,30 +107,33 @@ func TestNewX509Authority(t *testing.T) {
 			t.Fatal(err)
 		}
 		if !bytes.Equal(der(t, key.(crypto.Signer).Public()), a.PublicKey) ||
-			key.(*ecdsa.PrivateKey).Params().Name != name {
+			a.Algorithm() != name {
 			t.Errorf("%s: the key is not the record's", name)
 		}
-		// A member works under either.
+		// A member works under each.
 		r := newRig(t)
 		r.keep(a, pkcs8)
 		if err := r.set(a, r.j); err != nil {
 			t.Fatal(err)
 		}
 		svid, _ := r.mustIssue(t, r.request(t))
+		if got := identity.AlgorithmOf(parse(t, svid.Chain[1]).PublicKey); got != name {
+			t.Errorf("the issuer's key is %s, want the root's algorithm %s", got, name)
+		}
 		if _, _, err := x509svid.Verify(chain(t, svid.Chain), r.bundle(t, a),
 			x509svid.WithTime(r.clock.now())); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	one, _, _ := NewX509Authority(testTD(), time.Hour, now)
-	two, _, _ := NewX509Authority(testTD(), time.Hour, now)
+	one, _, _ := NewX509Authority(testTD(), identity.P256, time.Hour, now)
+	two, _, _ := NewX509Authority(testTD(), identity.P256, time.Hour, now)
 	if bytes.Equal(parse(t, one.Cert).RawSubject, parse(t, two.Cert).RawSubject) {
 		t.Error("two authorities have one name")
 	}
 	for _, err := range []error{
-		third(NewX509Authority(spiffeid.TrustDomain{}, time.Hour, now)),
-		third(NewX509Authority(testTD(), 0, now)),
-		third(NewJWTAuthority(ES256, -time.Hour, now)),
+		third(NewX509Authority(spiffeid.TrustDomain{}, identity.P256, time.Hour, now)),
+		third(NewX509Authority(testTD(), identity.P256, 0, now)),
+		third(NewJWTAuthority(identity.P256, -time.Hour, now)),
 		third(NewJWTAuthority("", time.Hour, now)),
 	} {
 		wantErr(t, err, identity.ErrInvalid)
@@ -227,7 +227,7 @@ func TestSetAuthoritiesRefuses(t *testing.T) {
 		f(&a)
 		return []identity.Authority{a}
 	}
-	elsewhere, elsewhereKey, err := NewX509Authority(spiffeid.RequireTrustDomainFromString("other.org"),
+	elsewhere, elsewhereKey, err := NewX509Authority(spiffeid.RequireTrustDomainFromString("other.org"), identity.P256,
 		time.Hour, r.clock.now())
 	if err != nil {
 		t.Fatal(err)
@@ -300,7 +300,8 @@ func TestSetAuthoritiesRefuses(t *testing.T) {
 			func(identity.Authority) (crypto.Signer, error) { return nil, nil },
 			func(identity.Authority) (crypto.Signer, error) { return nil, errors.New("sealed") },
 		} {
-			if err := r.SetAuthorities([]identity.Authority{r.newX509(t, time.Hour), r.newJWT(t, ES256, time.Hour)},
+			if err := r.SetAuthorities(
+				[]identity.Authority{r.newX509(t, time.Hour), r.newJWT(t, identity.P256, time.Hour)},
 				open); err == nil {
 				t.Error("accepted")
 			}
@@ -317,7 +318,7 @@ func TestRunRenewsAtHalfLife(t *testing.T) {
 			c.Now, c.X509TTL, c.IssuerTTL = time.Now, time.Hour, 4*time.Hour
 			c.Log = slog.New(slog.NewTextHandler(&log, nil))
 		})
-		x, j := r.newX509(t, 1000*time.Hour), r.newJWT(t, ES256, 1000*time.Hour)
+		x, j := r.newX509(t, 1000*time.Hour), r.newJWT(t, identity.P256, 1000*time.Hour)
 		if err := r.set(x, j); err != nil {
 			t.Fatal(err)
 		}
@@ -399,7 +400,7 @@ func TestRunRetriesAuthoritiesThatDidNotOpen(t *testing.T) {
 		go func() { done <- r.Run(ctx) }()
 		synctest.Wait()
 		r.vault.fail(errors.New("down"))
-		if err := r.set(r.newX509(t, time.Hour), r.newJWT(t, ES256, time.Hour)); err == nil {
+		if err := r.set(r.newX509(t, time.Hour), r.newJWT(t, identity.P256, time.Hour)); err == nil {
 			t.Error("no error")
 		}
 		wantErr(t, r.Ready(), identity.ErrUnavailable)
@@ -494,7 +495,7 @@ func (s remoteSigner) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) (
 
 func TestAuthoritiesMayBeRemoteSigners(t *testing.T) {
 	r := newRig(t)
-	x, j := r.newX509(t, time.Hour), r.newJWT(t, ES256, time.Hour)
+	x, j := r.newX509(t, time.Hour), r.newJWT(t, identity.P256, time.Hour)
 	err := r.SetAuthorities([]identity.Authority{x, j}, func(a identity.Authority) (crypto.Signer, error) {
 		s, err := r.vault.open(a)
 		if err != nil {

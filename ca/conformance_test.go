@@ -172,15 +172,15 @@ func TestConformance10ExtendedKeyUsage(t *testing.T) {
 
 // JWT-SVID sections 1 and 5.1: the compact serialization only. Section 2: no header but alg, kid and typ.
 func TestConformance13CompactTokenWithThreeHeaders(t *testing.T) {
-	for _, alg := range []string{ES256, RS256} {
-		t.Run(alg, func(t *testing.T) {
+	for _, alg := range []identity.Algorithm{identity.P256, identity.P384, identity.MLDSA65, identity.RSA2048} {
+		t.Run(string(alg), func(t *testing.T) {
 			r := newRig(t)
 			a := r.newJWT(t, alg, time.Hour)
 			if err := r.set(r.x, a); err != nil {
 				t.Fatal(err)
 			}
 			header, claims := r.token(t)
-			if len(header) != 3 || header["alg"] != alg || header["kid"] != a.ID || header["typ"] != "JWT" {
+			if len(header) != 3 || header["alg"] != alg.JWT() || header["kid"] != a.ID || header["typ"] != "JWT" {
 				t.Errorf("headers %v", header)
 			}
 			for name := range claims {
@@ -222,11 +222,11 @@ func (r *rig) token(t *testing.T) (header, claims map[string]any) {
 	return header, claims
 }
 
-// JWT-SVID section 2.1: alg is one of RS, ES and PS with 256, 384 or 512; here ES256 or RS256. Section 2.3: typ is JWT
+// JWT-SVID section 2.1: alg is one of RS, ES and PS with 256, 384 or 512, or ML-DSA. Section 2.3: typ is JWT
 // or JOSE. Section 3: sub, aud and exp, as the reference library verifies them.
 func TestConformance14AlgorithmAndType(t *testing.T) {
-	for _, alg := range []string{ES256, RS256} {
-		t.Run(alg, func(t *testing.T) {
+	for _, alg := range []identity.Algorithm{identity.P256, identity.P384, identity.MLDSA65, identity.RSA2048} {
+		t.Run(string(alg), func(t *testing.T) {
 			r := newRig(t)
 			// The reference library reads the wall clock.
 			r.clock.t = time.Now()
@@ -235,7 +235,7 @@ func TestConformance14AlgorithmAndType(t *testing.T) {
 				t.Fatal(err)
 			}
 			header, _ := r.token(t)
-			if header["alg"] != alg || header["typ"] != "JWT" {
+			if header["alg"] != alg.JWT() || header["typ"] != "JWT" {
 				t.Errorf("alg %v, typ %v", header["alg"], header["typ"])
 			}
 			pub, err := x509.ParsePKIXPublicKey(a.PublicKey)

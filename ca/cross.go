@@ -71,6 +71,11 @@ func isStop(der []byte) bool {
 	return err == nil && bytes.Equal(c.RawIssuer, c.RawSubject) && len(c.AuthorityKeyId) > 0
 }
 
+func usesPostQuantum(der []byte) bool {
+	c, err := x509.ParseCertificate(der)
+	return err == nil && identity.UsesPostQuantum(c)
+}
+
 // crossCertificate is an earlier root's certificate for the key of its successor.
 type crossCertificate struct {
 	der    []byte

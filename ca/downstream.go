@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
-	"go.step.sm/crypto/x509util"
 
 	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
@@ -24,7 +23,7 @@ const (
 )
 
 // SignDownstream signs the authority of a downstream cluster, directly under the active x509 authority: path length 1.
-// The key must be P-256 or P-384. A TTL of zero is DefaultDownstreamTTL; a longer one than MaxDownstreamTTL, or than
+// A TTL of zero is DefaultDownstreamTTL; a longer one than MaxDownstreamTTL, or than
 // the authority has left, is cut short. The subject has the mark of the downstream identity id, by which members
 // distinguish that cluster's certificates from their own. The chain excludes the roots. Errors wrap
 // identity.ErrInvalid, ErrPrecondition (our own authority's path length is too short) or ErrUnavailable.
@@ -38,8 +37,8 @@ func (c *CA) SignDownstream(id spiffeid.ID, pub crypto.PublicKey,
 }
 
 func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Duration) ([]byte, [][]byte, error) {
-	if !isEC(pub) {
-		return nil, nil, fmt.Errorf("%w: the downstream CA's key must be ECDSA P-256 or P-384", identity.ErrInvalid)
+	if !isCAKey(pub) {
+		return nil, nil, fmt.Errorf("%w: %s", identity.ErrInvalid, caKeyRule)
 	}
 	switch {
 	case ttl == 0:
@@ -78,7 +77,7 @@ func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Durat
 	}
 	shadow := *above.cert
 	shadow.PublicKey = stand.Public()
-	tmpl, err := c.downstreamTemplate(id, pub, now, ttl, above)
+	tmpl, err := c.downstreamTemplate(id, now, ttl, above)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -98,7 +97,7 @@ func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Durat
 	return cert.Raw, append([][]byte(nil), above.intermediates...), nil
 }
 
-func (c *CA) downstreamTemplate(id spiffeid.ID, pub crypto.PublicKey, now time.Time, ttl time.Duration,
+func (c *CA) downstreamTemplate(id spiffeid.ID, now time.Time, ttl time.Duration,
 	above *authority) (*x509.Certificate, error) {
 	td := c.cfg.TrustDomain
 	tmpl := caTemplate(td, td.Name(),
@@ -116,22 +115,14 @@ func (c *CA) downstreamTemplate(id spiffeid.ID, pub crypto.PublicKey, now time.T
 	if nameconstraint.ExcludesCommonName(chain, tmpl) {
 		tmpl.Subject.CommonName = nameconstraint.AuthorityName(td.Name())
 	}
-
-	if tmpl.SubjectKeyId, err = x509util.GenerateSubjectKeyID(pub); err != nil {
-		return nil, fmt.Errorf("%w: computing the subject key ID: %v", identity.ErrInvalid, err)
-	}
 	return tmpl, nil
 }
 
 func (c *CA) signBelow(tmpl, parent *x509.Certificate, pub crypto.PublicKey,
 	signer crypto.Signer) (*x509.Certificate, error) {
-	der, err := x509.CreateCertificate(rand.Reader, tmpl, parent, pub, signer)
+	cert, err := signCA(tmpl, parent, pub, signer)
 	if err != nil {
-		return nil, fmt.Errorf("signing: %w", err)
-	}
-	cert, err := x509.ParseCertificate(der)
-	if err != nil {
-		return nil, fmt.Errorf("parsing the signed certificate: %w", err)
+		return nil, err
 	}
 	if err := asError(append(Lint(c.cfg.TrustDomain, cert, KindAuthority),
 		lintDownstream(c.cfg.TrustDomain, cert)...)); err != nil {

@@ -3,7 +3,6 @@ package ca
 import (
 	"crypto"
 	"crypto/rand"
-	"crypto/sha256"
 	"crypto/x509"
 	"fmt"
 	"math/big"
@@ -26,8 +25,10 @@ import (
 // DER that is the same in every leaf. Strings, because those cannot be written to.
 const (
 	derVersion3 = "\xa0\x03\x02\x01\x02"
-	// AlgorithmIdentifier ecdsa-with-SHA256.
+	// The AlgorithmIdentifiers ecdsa-with-SHA256, ecdsa-with-SHA384 and id-ml-dsa-65.
 	derECDSAWithSHA256 = "\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x02"
+	derECDSAWithSHA384 = "\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x03"
+	derMLDSA65         = "\x30\x0b\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x12"
 	// Extensions: key usage (critical, digitalSignature), extended key usage (serverAuth, clientAuth), basic
 	// constraints (critical, not a CA). Profile: X509-SVID sections 4.1, 4.3, 4.4.
 	derLeafExtensions = "\x30\x0e\x06\x03\x55\x1d\x0f\x01\x01\xff\x04\x04\x03\x02\x07\x80" +
@@ -43,6 +44,18 @@ const (
 	derCommonName     = "\x06\x03\x55\x04\x03" // OID
 	derSerialNumber   = "\x06\x03\x55\x04\x05" // OID
 )
+
+// signatureOf returns the AlgorithmIdentifier of an authority's or issuer's signatures, and the hash that goes before
+// them. ML-DSA signs the message itself. The hash also holds for JWTs, where RSA takes that of P-256.
+func signatureOf(alg identity.Algorithm) (der string, hash crypto.Hash) {
+	switch alg {
+	case identity.P384:
+		return derECDSAWithSHA384, crypto.SHA384
+	case identity.MLDSA65:
+		return derMLDSA65, 0
+	}
+	return derECDSAWithSHA256, crypto.SHA256
+}
 
 // leaf holds the fields that differ from one leaf of an issuer to the next. The times are UTC and whole seconds.
 type leaf struct {
@@ -79,6 +92,8 @@ func (v validityPeriod) add(b *cryptobyte.Builder) {
 
 // leafEncoder holds what is the same in every leaf of an issuer, or of a batch.
 type leafEncoder struct {
+	algorithm  string // DER
+	hash       crypto.Hash
 	issuerName []byte // DER
 	authority  []byte // DER of the authority key identifier extension
 
@@ -98,8 +113,9 @@ func newLeafEncoder(issuer *x509.Certificate) *leafEncoder {
 			})
 		})
 	})
+	algorithm, hash := signatureOf(identity.AlgorithmOf(issuer.PublicKey))
 	return &leafEncoder{
-		issuerName: issuer.RawSubject, authority: b.BytesOrPanic(),
+		algorithm: algorithm, hash: hash, issuerName: issuer.RawSubject, authority: b.BytesOrPanic(),
 		periods: newDERCache[validityPeriod](), revocations: newDERCache[revocationData](),
 	}
 }
@@ -116,7 +132,7 @@ func (e *leafEncoder) encode(l *leaf) ([]byte, error) {
 	b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
 		b.AddBytes([]byte(derVersion3))
 		b.AddASN1BigInt(l.serial)
-		b.AddBytes([]byte(derECDSAWithSHA256))
+		b.AddBytes([]byte(e.algorithm))
 		b.AddBytes(e.issuerName)
 		e.periods.add(b, validityPeriod{l.notBefore.Unix(), l.notAfter.Unix()})
 		b.AddASN1(cbasn1.SEQUENCE, l.addSubject)
@@ -227,19 +243,18 @@ func addTime(b *cryptobyte.Builder, t time.Time) {
 
 // sign signs a TBSCertificate and wraps it into a Certificate, DER.
 func (is *issuer) sign(tbs []byte) ([]byte, error) {
-	digest := sha256.Sum256(tbs)
-	signature, err := is.key.Sign(rand.Reader, digest[:], crypto.SHA256)
+	signature, err := crypto.SignMessage(is.key, rand.Reader, tbs, is.encoder.hash)
 	if err != nil {
 		return nil, fmt.Errorf("signing: %w", err)
 	}
-	return wrapSigned(tbs, signature), nil
+	return is.encoder.wrapSigned(tbs, signature), nil
 }
 
-func wrapSigned(tbs, signature []byte) []byte {
+func (e *leafEncoder) wrapSigned(tbs, signature []byte) []byte {
 	b := cryptobyte.NewBuilder(make([]byte, 0, len(tbs)+len(signature)+32))
 	b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
 		b.AddBytes(tbs)
-		b.AddBytes([]byte(derECDSAWithSHA256))
+		b.AddBytes([]byte(e.algorithm))
 		b.AddASN1BitString(signature)
 	})
 	return b.BytesOrPanic() // only a length of 4 GiB fails

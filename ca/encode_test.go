@@ -84,7 +84,7 @@ func sameAsLibrary(t *testing.T, is *issuer, l *leaf, pub crypto.PublicKey) {
 			got, want.RawTBSCertificate)
 	}
 	// With the library's signature, the whole certificate is equal too.
-	if !bytes.Equal(wrapSigned(got, want.Signature), whole) {
+	if !bytes.Equal(is.encoder.wrapSigned(got, want.Signature), whole) {
 		t.Error("the Certificate is not that of x509.CreateCertificate")
 	}
 	cas, err := softcas.New(t.Context(), casapi.Options{CertificateChain: []*x509.Certificate{is.cert}, Signer: is.key})
@@ -247,5 +247,31 @@ func TestSoftCASGivesTheSameLeaf(t *testing.T) {
 				t.Errorf("softcas's leaf: %v", f)
 			}
 		})
+	}
+}
+
+func TestLeafEncoderMatchesLibraryUnderEachAlgorithm(t *testing.T) {
+	keys := publicKeys(t)
+	postQuantum, err := identity.MLDSA65.GenerateKey()
+	if err != nil {
+		t.Fatal(err)
+	}
+	keys["ML-DSA-65"] = postQuantum.Public()
+
+	for _, alg := range identity.AuthorityAlgorithms() {
+		r := newRig(t)
+		a, key, err := NewX509Authority(r.td, alg, time.Hour, r.clock.now())
+		if err != nil {
+			t.Fatal(err)
+		}
+		r.keep(a, key)
+		if err := r.set(a, r.j); err != nil {
+			t.Fatal(err)
+		}
+		for kind, pub := range keys {
+			t.Run(string(alg)+" signs "+kind, func(t *testing.T) {
+				sameAsLibrary(t, r.state.Load().issuer, someLeaf(), pub)
+			})
+		}
 	}
 }

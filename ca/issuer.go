@@ -12,9 +12,6 @@ import (
 	"fmt"
 	"time"
 
-	casapi "github.com/smallstep/certificates/cas/apiv1"
-	kmsapi "go.step.sm/crypto/kms/apiv1"
-
 	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/times"
@@ -25,7 +22,7 @@ import (
 type issuer struct {
 	authority *authority
 	cert      *x509.Certificate
-	key       *ecdsa.PrivateKey // P-256
+	key       crypto.Signer // of the authority's algorithm
 	encoder   *leafEncoder
 	nameRules *nameRules // nil: any name will do
 	renewAt   time.Time
@@ -95,35 +92,31 @@ func (c *CA) makeIssuer(now time.Time, a *identity.Authority, ttl time.Duration)
 	}, nil
 }
 
-// signIssuer makes an issuer with path length 0 under parent. It expires no later than end, the expiry of parent's
-// chain.
+// signIssuer makes an issuer with path length 0 and parent's algorithm. It expires no later than end, the expiry of
+// parent's chain.
 func (c *CA) signIssuer(now time.Time, ttl time.Duration, parent *x509.Certificate, end time.Time,
-	signer crypto.Signer) (*x509.Certificate, *ecdsa.PrivateKey, error) {
+	signer crypto.Signer) (*x509.Certificate, crypto.Signer, error) {
 	tmpl := caTemplate(c.cfg.TrustDomain, nameconstraint.IssuerName(c.cfg.MemberName),
 		times.Later(now.Add(-backdate), parent.NotBefore), times.Earlier(now.Add(ttl), end))
 	tmpl.MaxPathLenZero = true
 	if c.cfg.NameConstraint {
 		addConstraint(tmpl, c.cfg.TrustDomain)
 	}
-	resp, err := createCA(&casapi.CreateCertificateAuthorityRequest{
-		Type: casapi.IntermediateCA, Template: tmpl, Lifetime: ttl,
-		CreateKey: &kmsapi.CreateKeyRequest{SignatureAlgorithm: kmsapi.ECDSAWithSHA256},
-		Parent:    &casapi.CreateCertificateAuthorityResponse{Certificate: parent, Signer: signer},
-	})
+	key, err := identity.AlgorithmOf(parent.PublicKey).GenerateKey()
+	if err != nil {
+		return nil, nil, fmt.Errorf("generating the key of the issuing CA: %w", err)
+	}
+	cert, err := signCA(tmpl, parent, key.Public(), signer)
 	if err != nil {
 		return nil, nil, fmt.Errorf("signing the issuing CA certificate: %w", err)
 	}
-	key, ok := resp.PrivateKey.(*ecdsa.PrivateKey)
-	if !ok || key.Curve != elliptic.P256() {
-		return nil, nil, errors.New("the key generated for the issuing CA is not P-256. This is a bug in Countersign")
-	}
-	if err := asError(Lint(c.cfg.TrustDomain, resp.Certificate, KindIssuer)); err != nil {
+	if err := asError(Lint(c.cfg.TrustDomain, cert, KindIssuer)); err != nil {
 		return nil, nil, err
 	}
-	if err := checkUnder(resp.Certificate, parent); err != nil {
+	if err := checkUnder(cert, parent); err != nil {
 		return nil, nil, fmt.Errorf("signing the issuing CA certificate: %w", err)
 	}
-	return resp.Certificate, key, nil
+	return cert, key, nil
 }
 
 // makeMember issues this member's own X.509-SVIDs.

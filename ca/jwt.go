@@ -4,10 +4,7 @@ import (
 	"bytes"
 	"crypto"
 	"crypto/ecdsa"
-	"crypto/elliptic"
 	"crypto/rand"
-	"crypto/rsa"
-	"crypto/sha256"
 	"crypto/x509"
 	"encoding/json"
 	"errors"
@@ -44,16 +41,21 @@ func newJWTSigner(a *identity.Authority, open func(identity.Authority) (crypto.S
 			"bug in Countersign",
 			identity.ErrInvalid)
 	}
-	alg, err := jwtAlgorithm(pub)
-	if err != nil {
+	if err := CheckPublicKey(pub); err != nil {
 		return nil, err
 	}
+	keyType := identity.AlgorithmOf(pub)
+	alg := jose.SignatureAlgorithm(keyType.JWT())
+	if alg == "" {
+		return nil, fmt.Errorf("%w: a key of type %q cannot sign JWT-SVIDs", identity.ErrInvalid, keyType)
+	}
+	_, hash := signatureOf(keyType)
 	key, err := openSigner(a, pub, open)
 	if err != nil {
 		return nil, err
 	}
 	signer := func(kid string, typ jose.ContentType) (jose.Signer, error) {
-		opaque := joseKey{key, alg, &jose.JSONWebKey{Key: pub, KeyID: kid}}
+		opaque := joseKey{key, alg, hash, &jose.JSONWebKey{Key: pub, KeyID: kid}}
 		return jose.NewSigner(jose.SigningKey{Algorithm: alg, Key: opaque}, new(jose.SignerOptions).WithType(typ))
 	}
 	s := &jwtSigner{kid: a.ID, publicKey: a.PublicKey, notBefore: a.NotBefore, notAfter: a.NotAfter}
@@ -79,11 +81,12 @@ func signClaims(signer jose.Signer, claims any) (string, error) {
 	return jws.CompactSerialize()
 }
 
-// joseKey is a jose.OpaqueSigner for ES256 or RS256. The key may be in an HSM or a KMS. go-jose's own adapter, package
+// joseKey is a jose.OpaqueSigner. The key may be in an HSM or a KMS. go-jose's own adapter, package
 // cryptosigner, panics if such a key returns a signature that is too long.
 type joseKey struct {
 	key    crypto.Signer
 	alg    jose.SignatureAlgorithm
+	hash   crypto.Hash
 	public *jose.JSONWebKey
 }
 
@@ -91,16 +94,15 @@ func (k joseKey) Public() *jose.JSONWebKey        { return k.public }
 func (k joseKey) Algs() []jose.SignatureAlgorithm { return []jose.SignatureAlgorithm{k.alg} }
 
 func (k joseKey) SignPayload(payload []byte, _ jose.SignatureAlgorithm) ([]byte, error) {
-	sum := sha256.Sum256(payload)
-	signature, err := k.key.Sign(rand.Reader, sum[:], crypto.SHA256)
-	if err != nil || k.alg == jose.RS256 {
-		return signature, err
+	signature, err := crypto.SignMessage(k.key, rand.Reader, payload, k.hash)
+	if ec, ok := k.public.Key.(*ecdsa.PublicKey); ok && err == nil {
+		return rawSignature(signature, ec.Params().BitSize/8)
 	}
-	return rawSignature(signature)
+	return signature, err
 }
 
-// rawSignature is the form of an ES256 signature in a token (RFC 7518 section 3.4): both numbers in 32 bytes each.
-func rawSignature(der []byte) ([]byte, error) {
+// rawSignature is the form of an ECDSA signature in a token (RFC 7518 section 3.4): both numbers in size bytes each.
+func rawSignature(der []byte, size int) ([]byte, error) {
 	var r, s []byte // without leading zeros; reading refuses a negative number
 	in := cryptobyte.String(der)
 	var seq cryptobyte.String
@@ -109,13 +111,13 @@ func rawSignature(der []byte) ([]byte, error) {
 		return nil, errors.New("cannot sign the JWT, because the signing key returned a malformed ECDSA signature. " +
 			"If the key is in a KMS or HSM, check that device or service")
 	}
-	if r[0] == 0 || s[0] == 0 || len(r) > 32 || len(s) > 32 {
-		return nil, errors.New("cannot sign the JWT, because the signature is not valid for P-256. If the signing " +
-			"key is in a KMS or HSM, check that it is an ECDSA P-256 key")
+	if r[0] == 0 || s[0] == 0 || len(r) > size || len(s) > size {
+		return nil, errors.New("cannot sign the JWT, because the signature is not valid for the key's curve. If the " +
+			"signing key is in a KMS or HSM, check whether it was replaced")
 	}
-	out := make([]byte, 64)
-	copy(out[32-len(r):], r)
-	copy(out[64-len(s):], s)
+	out := make([]byte, 2*size)
+	copy(out[size-len(r):], r)
+	copy(out[2*size-len(s):], s)
 	return out, nil
 }
 
@@ -123,23 +125,6 @@ func rawSignature(der []byte) ([]byte, error) {
 func (s *jwtSigner) matchesRecord(a *identity.Authority) bool {
 	return s != nil && s.kid == a.ID && bytes.Equal(s.publicKey, a.PublicKey) && s.notBefore.Equal(a.NotBefore) &&
 		s.notAfter.Equal(a.NotAfter)
-}
-
-// jwtAlgorithm is the alg that goes with a key; JWT-SVID section 2.1 has others, which we have no use for.
-func jwtAlgorithm(pub crypto.PublicKey) (jose.SignatureAlgorithm, error) {
-	if err := CheckPublicKey(pub); err != nil {
-		return "", err
-	}
-	switch pub := pub.(type) {
-	case *ecdsa.PublicKey:
-		if pub.Curve == elliptic.P256() {
-			return jose.ES256, nil
-		}
-	case *rsa.PublicKey:
-		return jose.RS256, nil
-	}
-	return "", fmt.Errorf("%w: the JWT signing key is neither P-256 (%s) nor RSA (%s)",
-		identity.ErrInvalid, ES256, RS256)
 }
 
 // claims of a JWT-SVID (section 3), and more: iss is for consumers that know nothing of SPIFFE, and the last three are

@@ -44,7 +44,7 @@ func TestIssueJWT(t *testing.T) {
 // TestTokensVerify signs many tokens, because in one signature of 128 a number has leading zeros.
 func TestTokensVerify(t *testing.T) {
 	r := newRig(t)
-	a := r.newJWT(t, ES256, time.Hour)
+	a := r.newJWT(t, identity.P256, time.Hour)
 	if err := r.set(r.x, a); err != nil {
 		t.Fatal(err)
 	}
@@ -97,7 +97,7 @@ func TestRawSignature(t *testing.T) {
 		return b
 	}
 	one, top := big.NewInt(1), new(big.Int).Lsh(big.NewInt(255), 248)
-	got, err := rawSignature(der(one, top))
+	got, err := rawSignature(der(one, top), 32)
 	if want := append(append(make([]byte, 31), 1, 255), make([]byte, 31)...); err != nil || !bytes.Equal(got, want) {
 		t.Errorf("%x, %v", got, err)
 	}
@@ -109,7 +109,7 @@ func TestRawSignature(t *testing.T) {
 		"zero":        der(big.NewInt(0), one),
 		"cut":         der(one, one)[:4],
 	} {
-		if got, err := rawSignature(b); err == nil {
+		if got, err := rawSignature(b, 32); err == nil {
 			t.Errorf("%s: %x", name, got)
 		}
 	}
@@ -181,7 +181,7 @@ func TestPreparedJWTIsSingleUseAndItsAudienceFixed(t *testing.T) {
 
 func TestJWTNeverOutlivesItsKey(t *testing.T) {
 	r := newRig(t)
-	short := r.newJWT(t, ES256, time.Minute)
+	short := r.newJWT(t, identity.P256, time.Minute)
 	if err := r.set(r.x, short); err != nil {
 		t.Fatal(err)
 	}

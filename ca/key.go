@@ -6,6 +6,7 @@ import (
 	"crypto/ed25519"
 	"crypto/elliptic"
 	"crypto/fips140"
+	"crypto/mldsa"
 	"crypto/rsa"
 	"crypto/sha1"
 	"crypto/sha256"
@@ -27,12 +28,24 @@ const (
 	minRSAExponent = 65537
 )
 
-// ParsePublicKey reads a PKIX SubjectPublicKeyInfo (DER, at the most identity.MaxPublicKeyBytes) and validates it with
-// CheckPublicKey. The error wraps identity.ErrInvalid.
+// maxLargeKeyBytes has room for ML-DSA-87, whose PKIX form has 2,614 bytes.
+const maxLargeKeyBytes = 3 << 10
+
+// ParsePublicKey reads a PKIX SubjectPublicKeyInfo (DER, at the most identity.MaxPublicKeyBytes, which no ML-DSA key
+// fits into) and validates it with CheckPublicKey. The error wraps identity.ErrInvalid.
 func ParsePublicKey(der []byte) (crypto.PublicKey, error) {
-	if len(der) > identity.MaxPublicKeyBytes {
+	return parsePublicKey(der, identity.MaxPublicKeyBytes)
+}
+
+// ParseLargePublicKey is ParsePublicKey for the keys that may be ML-DSA: those of workloads and downstream clusters.
+func ParseLargePublicKey(der []byte) (crypto.PublicKey, error) {
+	return parsePublicKey(der, maxLargeKeyBytes)
+}
+
+func parsePublicKey(der []byte, limit int) (crypto.PublicKey, error) {
+	if len(der) > limit {
 		return nil, fmt.Errorf("%w: the public key is too large (%d bytes, the limit is %d)",
-			identity.ErrInvalid, len(der), identity.MaxPublicKeyBytes)
+			identity.ErrInvalid, len(der), limit)
 	}
 	pub, err := x509.ParsePKIXPublicKey(der)
 	if err != nil {
@@ -94,7 +107,7 @@ func subjectKeyID(der cryptobyte.String) ([]byte, error) {
 }
 
 // CheckPublicKey accepts the keys that an X.509-SVID may have: ECDSA on P-256 or P-384 (a point of the curve), Ed25519,
-// and RSA of 2048 to 4096 bits with an odd exponent from 65537 up. The error wraps identity.ErrInvalid.
+// ML-DSA, and RSA of 2048 to 4096 bits with an odd exponent from 65537 up. The error wraps identity.ErrInvalid.
 func CheckPublicKey(pub crypto.PublicKey) error {
 	switch pub := pub.(type) {
 	case *ecdsa.PublicKey:
@@ -113,11 +126,15 @@ func CheckPublicKey(pub crypto.PublicKey) error {
 			return fmt.Errorf("%w: the Ed25519 public key has %d bytes, expected %d",
 				identity.ErrInvalid, len(pub), ed25519.PublicKeySize)
 		}
+	case *mldsa.PublicKey:
+		if pub == nil || *pub == (mldsa.PublicKey{}) {
+			return fmt.Errorf("%w: the ML-DSA public key is empty", identity.ErrInvalid)
+		}
 	case *rsa.PublicKey:
 		return checkRSA(pub)
 	default:
 		return fmt.Errorf("%w: public key type %T is not supported. Use ECDSA P-256 (the default) or P-384, Ed25519, "+
-			"or RSA-2048",
+			"RSA-2048 or ML-DSA-65",
 			identity.ErrInvalid, pub)
 	}
 	return nil

@@ -225,7 +225,7 @@ func (l *linter) authority(td spiffeid.TrustDomain, kind Kind) {
 		"the key usage of a CA must be only keyCertSign")
 	l.require(len(c.ExtKeyUsage)+len(c.UnknownExtKeyUsage) == 0, "house",
 		"a CA certificate must not have an extended key usage")
-	l.require(isEC(c.PublicKey), "house", "a CA key must be P-256 or P-384")
+	l.require(isCAKey(c.PublicKey), "house", caKeyRule)
 	l.require(!l.emptySubject(), "RFC 5280 section 4.1.2.6", "a CA certificate must have a subject")
 	if kind == KindRoot {
 		l.require(bytes.Equal(c.RawSubject, c.RawIssuer), "RFC 5280 section 3.2",
@@ -246,7 +246,7 @@ func (l *linter) intermediate() {
 		"the key usage does not include keyCertSign")
 	l.require(!c.MaxPathLenZero && c.MaxPathLen != 0, "X509-SVID section 4.1",
 		"the path length is 0, but must be at least 1 so that each member can have an issuing CA")
-	l.require(isEC(c.PublicKey), "house", "a CA key must be P-256 or P-384")
+	l.require(isCAKey(c.PublicKey), "house", caKeyRule)
 	l.require(!l.emptySubject(), "RFC 5280 section 4.1.2.6", "a CA certificate must have a subject")
 	l.require(!bytes.Equal(c.RawSubject, c.RawIssuer), "RFC 5280 section 3.2",
 		"the subject must differ from the issuer's name")

@@ -5,6 +5,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"countersign.io/countersign/identity"
 )
 
 // A member whose clock was ahead when it started is as good as any once the clock is right, without a restart.
@@ -12,7 +14,7 @@ func TestClockSetBack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ahead := time.Duration(0)
 		r := newRig(t, func(c *Config) { c.Now = func() time.Time { return time.Now().Add(ahead) } })
-		x, j := r.newX509(t, 1000*time.Hour), r.newJWT(t, ES256, 1000*time.Hour)
+		x, j := r.newX509(t, 1000*time.Hour), r.newJWT(t, identity.P256, 1000*time.Hour)
 		ahead = 26 * time.Hour
 		if err := r.set(x, j); err != nil {
 			t.Fatal(err)

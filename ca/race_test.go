@@ -15,7 +15,7 @@ import (
 // Authorities swap while certificates and tokens are issued: each is whole, under one authority or the other.
 func TestSwapWhileIssuing(t *testing.T) {
 	r := newRig(t)
-	x2, j2 := r.newX509(t, time.Hour), r.newJWT(t, RS256, time.Hour)
+	x2, j2 := r.newX509(t, time.Hour), r.newJWT(t, identity.RSA2048, time.Hour)
 	both := r.bundle(t, r.x, x2)
 	retiring := func(a identity.Authority) identity.Authority {
 		a.State = identity.AuthorityRetiring

@@ -9,13 +9,23 @@ import (
 	"countersign.io/countersign/identity"
 )
 
+// ErrPostQuantum is wrapped by the refusal of an upstream's ML-DSA certificate. Many programs cannot use one, so no
+// renewal may bring it into a chain or a bundle. An admin allows it by moving the cluster's own authority to ML-DSA.
+var ErrPostQuantum = fmt.Errorf("%w: the upstream CA uses ML-DSA, which this cluster accepts only once its own "+
+	"authority does. To see what that change needs, run: `countersign bundle rotate --algorithm ml-dsa-65 --dry-run`",
+	identity.ErrInvalid)
+
 // UsableRoots returns those of an upstream's roots (DER) that can be published. One unusable root would make the whole
-// bundle unreadable, so it is left out. leftOut describes the first such root, and wraps identity.ErrInvalid.
-func UsableRoots(roots [][]byte) (usable [][]byte, leftOut error) {
+// bundle unreadable, so it is left out, and so is one with ML-DSA unless postQuantum is set. leftOut describes the
+// first such root, and wraps identity.ErrInvalid.
+func UsableRoots(roots [][]byte, postQuantum bool) (usable [][]byte, leftOut error) {
 	for i, der := range roots {
 		root, err := parseOne(fmt.Sprintf("root %d", i+1), der)
 		if err == nil {
 			err = checkRoot(i+1, root)
+		}
+		if err == nil && !postQuantum && identity.UsesPostQuantum(root) {
+			err = ErrPostQuantum
 		}
 		if err == nil {
 			usable = append(usable, der)

@@ -30,7 +30,7 @@ func CheckUpstreamSigner(td spiffeid.TrustDomain, signer *x509.Certificate, chai
 	if live, _, _ := identity.LiveRoots(roots, now); len(live) > 0 {
 		roots = live
 	}
-	roots, leftOut := UsableRoots(roots)
+	roots, leftOut := UsableRoots(roots, true) // whether the cluster accepts ML-DSA depends on its state
 	if len(roots) == 0 && leftOut != nil {
 		return nil, leftOut
 	}

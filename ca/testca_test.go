@@ -101,7 +101,7 @@ func newRig(t testing.TB, change ...func(*Config)) *rig {
 	}
 	r.clock.t = r.CA.cfg.Now()
 	r.x = r.newX509(t, 10*365*24*time.Hour)
-	r.j = r.newJWT(t, ES256, 365*24*time.Hour)
+	r.j = r.newJWT(t, identity.P256, 365*24*time.Hour)
 	if err := r.set(r.x, r.j); err != nil {
 		t.Fatal(err)
 	}
@@ -112,7 +112,7 @@ func (r *rig) set(a ...identity.Authority) error { return r.SetAuthorities(a, r.
 
 func (r *rig) newX509(t testing.TB, ttl time.Duration) identity.Authority {
 	t.Helper()
-	a, key, err := NewX509Authority(r.td, ttl, r.clock.now())
+	a, key, err := NewX509Authority(r.td, identity.P256, ttl, r.clock.now())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -120,7 +120,7 @@ func (r *rig) newX509(t testing.TB, ttl time.Duration) identity.Authority {
 	return a
 }
 
-func (r *rig) newJWT(t testing.TB, alg string, ttl time.Duration) identity.Authority {
+func (r *rig) newJWT(t testing.TB, alg identity.Algorithm, ttl time.Duration) identity.Authority {
 	t.Helper()
 	a, key, err := NewJWTAuthority(alg, ttl, r.clock.now())
 	if err != nil {

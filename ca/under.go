@@ -5,8 +5,6 @@ import (
 	"cmp"
 	"context"
 	"crypto"
-	"crypto/ecdsa"
-	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/rsa"
 	"crypto/x509"
@@ -44,7 +42,7 @@ type Upstream interface {
 	String() string
 }
 
-// NewX509AuthorityUnder makes a P-256 key and has the upstream sign it. The answer is verified completely, up to a
+// NewX509AuthorityUnder makes a key and has the upstream sign it. The answer is verified completely, up to a
 // trial of an issuer and a leaf below it, before anything is returned, so a faulty upstream cannot harm the current
 // authority. The record is active and has no SealedKey: seal pkcs8 (PKCS #8 DER) into it, and clear pkcs8. Its Roots
 // begin with the one that its chain ends at, and its NotAfter is the earliest of the chain.
@@ -59,8 +57,9 @@ type Upstream interface {
 //
 // Errors name the upstream. They wrap identity.ErrInvalid where its answer is at fault, ErrUnavailable where the dates
 // are.
-func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upstream, active *identity.Authority,
-	ttl time.Duration, now func() time.Time) (a identity.Authority, pkcs8 []byte, err error) {
+func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, alg identity.Algorithm, up Upstream,
+	active *identity.Authority, ttl time.Duration,
+	now func() time.Time) (a identity.Authority, pkcs8 []byte, err error) {
 	if err := checkAuthorityTTL(td, ttl); err != nil {
 		return a, nil, fmt.Errorf("creating an X.509 authority under the upstream CA %s: %w", up, err)
 	}
@@ -70,7 +69,7 @@ func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upst
 		name, otherName = otherName, name
 	}
 
-	a, pkcs8, err = newAuthorityNamed(ctx, td, name, up, ttl, now)
+	a, pkcs8, err = newAuthorityNamed(ctx, td, alg, name, up, ttl, now)
 	if err == nil && !nameconstraint.HasExcludedName(&a) {
 		return a, pkcs8, nil
 	}
@@ -80,7 +79,7 @@ func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upst
 		return a, nil, err
 	}
 
-	other, otherKey, otherErr := newAuthorityNamed(ctx, td, otherName, up, ttl, now)
+	other, otherKey, otherErr := newAuthorityNamed(ctx, td, alg, otherName, up, ttl, now)
 	if otherErr != nil {
 		return a, pkcs8, cmp.Or(err, otherErr)
 	}
@@ -100,9 +99,9 @@ func commonNameOf(a *identity.Authority) string {
 	return cert.Subject.CommonName
 }
 
-func newAuthorityNamed(ctx context.Context, td spiffeid.TrustDomain, name string, up Upstream, ttl time.Duration,
-	now func() time.Time) (a identity.Authority, pkcs8 []byte, err error) {
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+func newAuthorityNamed(ctx context.Context, td spiffeid.TrustDomain, alg identity.Algorithm, name string, up Upstream,
+	ttl time.Duration, now func() time.Time) (a identity.Authority, pkcs8 []byte, err error) {
+	key, err := alg.GenerateKey()
 	if err != nil {
 		return a, nil, fmt.Errorf("creating an X.509 authority under the upstream CA %s: %w", up, err)
 	}
@@ -120,11 +119,11 @@ func newAuthorityNamed(ctx context.Context, td spiffeid.TrustDomain, name string
 		return a, nil, fmt.Errorf("cannot use the response of the upstream CA %s: %w", up, err)
 	}
 	record.Upstream = up.String()
-	return newAuthority(record, key.Public(), key)
+	return newAuthority(record, key)
 }
 
 // newRequest is a PKCS #10 request with the subject and the names of an authority.
-func newRequest(td spiffeid.TrustDomain, name string, key *ecdsa.PrivateKey) (*x509.CertificateRequest, error) {
+func newRequest(td spiffeid.TrustDomain, name string, key crypto.Signer) (*x509.CertificateRequest, error) {
 	tmpl := caTemplate(td, name, time.Time{}, time.Time{})
 	der, err := x509.CreateCertificateRequest(rand.Reader,
 		&x509.CertificateRequest{Subject: tmpl.Subject, URIs: []*url.URL{td.ID().URL()}}, key)
@@ -139,13 +138,13 @@ func newRequest(td spiffeid.TrustDomain, name string, key *ecdsa.PrivateKey) (*x
 }
 
 // checkAnswer turns an upstream's answer into an authority's record.
-func checkAnswer(td spiffeid.TrustDomain, key *ecdsa.PrivateKey, certDER []byte, chain, roots [][]byte,
+func checkAnswer(td spiffeid.TrustDomain, key crypto.Signer, certDER []byte, chain, roots [][]byte,
 	now time.Time) (a identity.Authority, err error) {
 	cert, err := parseOne("the CA certificate", certDER)
 	if err != nil {
 		return a, err
 	}
-	if !key.PublicKey.Equal(cert.PublicKey) {
+	if !isKeyOf(key, cert.PublicKey) {
 		return a, fmt.Errorf("%w: the returned certificate is for a different key than the CSR. Check for a cache or "+
 			"proxy in front of the upstream CA", identity.ErrInvalid)
 	}
@@ -159,7 +158,8 @@ func checkAnswer(td spiffeid.TrustDomain, key *ecdsa.PrivateKey, certDER []byte,
 			"CA's current root",
 			identity.ErrInvalid, sent)
 	}
-	roots, leftOut := UsableRoots(roots)
+	postQuantum := identity.AlgorithmOf(key.Public()).PostQuantum()
+	roots, leftOut := UsableRoots(roots, postQuantum)
 	if len(roots) == 0 && leftOut != nil {
 		return a, leftOut
 	}
@@ -168,6 +168,9 @@ func checkAnswer(td spiffeid.TrustDomain, key *ecdsa.PrivateKey, certDER []byte,
 	above, err := parseAuthority(td, &record, now)
 	if err != nil {
 		return a, withLeftOut(err, leftOut)
+	}
+	if !postQuantum && slices.ContainsFunc(above.intermediates, usesPostQuantum) {
+		return a, ErrPostQuantum
 	}
 	if above.end.Sub(now) < minAuthorityLife {
 		return a, fmt.Errorf(
@@ -285,7 +288,7 @@ func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Aut
 	}
 	// An earlier release may have stored roots that are unusable now. Only the first root must be usable, because it
 	// is always in the bundle.
-	usable, leftOut := UsableRoots(a.Roots)
+	usable, leftOut := UsableRoots(a.Roots, true)
 	if leftOut != nil && (len(usable) == 0 || !bytes.Equal(usable[0], a.Roots[0])) {
 		return leftOut
 	}
@@ -374,7 +377,8 @@ func checkStrength(c *x509.Certificate, what string) error {
 	switch c.SignatureAlgorithm {
 	case x509.SHA256WithRSA, x509.SHA384WithRSA, x509.SHA512WithRSA, x509.SHA256WithRSAPSS, x509.SHA384WithRSAPSS,
 		x509.SHA512WithRSAPSS,
-		x509.ECDSAWithSHA256, x509.ECDSAWithSHA384, x509.ECDSAWithSHA512, x509.PureEd25519:
+		x509.ECDSAWithSHA256, x509.ECDSAWithSHA384, x509.ECDSAWithSHA512, x509.PureEd25519,
+		x509.MLDSA44, x509.MLDSA65, x509.MLDSA87:
 	case x509.UnknownSignatureAlgorithm:
 		return fmt.Errorf("%w: %s (%s) is signed with an algorithm that Go programs cannot verify, such as RSA-PSS "+
 			"with a salt length that differs from the hash length. Have the certificate signed again (OpenSSL: "+

@@ -100,7 +100,8 @@ func (u *above) Sign(_ context.Context, req *x509.CertificateRequest,
 }
 
 func (r *rig) under(u Upstream) (identity.Authority, error) {
-	a, key, err := NewX509AuthorityUnder(context.Background(), r.td, u, nil, 10*24*time.Hour, r.clock.now)
+	a, key, err := NewX509AuthorityUnder(context.Background(), r.td, identity.P256, u, nil, 10*24*time.Hour,
+		r.clock.now)
 	if err == nil {
 		r.keep(a, key)
 	}

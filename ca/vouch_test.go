@@ -28,7 +28,7 @@ func testVouch(t *testing.T, stops bool) {
 		key crypto.Signer
 	}
 	next := func(ttl time.Duration) root {
-		a, der, err := NewX509Authority(td, ttl, now)
+		a, der, err := NewX509Authority(td, identity.P256, ttl, now)
 		if err != nil {
 			t.Fatal(err)
 		}

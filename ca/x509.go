@@ -144,7 +144,7 @@ func (c *CA) prepareX509(now time.Time, is *issuer, iss identity.Issuance,
 
 // lintLeaf parses the bytes that will be signed, with a placeholder signature, and lints the result.
 func (c *CA) lintLeaf(is *issuer, tbs []byte) error {
-	cert, err := x509.ParseCertificate(wrapSigned(tbs, make([]byte, 64)))
+	cert, err := x509.ParseCertificate(is.encoder.wrapSigned(tbs, make([]byte, 64)))
 	if err != nil {
 		return fmt.Errorf("%w: parsing the certificate before signing: %v", identity.ErrInvalid, err)
 	}

@@ -262,7 +262,7 @@ func TestNothingPreparedIsSignedForARevokedAuthority(t *testing.T) {
 		return p, j
 	}
 	p, j := prepare()
-	x2, j2 := r.newX509(t, time.Hour), r.newJWT(t, RS256, time.Hour)
+	x2, j2 := r.newX509(t, time.Hour), r.newJWT(t, identity.RSA2048, time.Hour)
 	oldX, oldJ := r.x, r.j
 	oldX.State, oldJ.State = identity.AuthorityRetiring, identity.AuthorityRetiring
 	if err := r.set(oldX, x2, oldJ, j2); err != nil {
@@ -275,7 +275,7 @@ func TestNothingPreparedIsSignedForARevokedAuthority(t *testing.T) {
 		t.Errorf("retiring authority: %v", err)
 	}
 	p, j = prepare()
-	if err := r.set(r.newX509(t, time.Hour), r.newJWT(t, ES256, time.Hour)); err != nil {
+	if err := r.set(r.newX509(t, time.Hour), r.newJWT(t, identity.P256, time.Hour)); err != nil {
 		t.Fatal(err)
 	}
 	_, err := p.Issue()

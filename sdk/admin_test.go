@@ -39,7 +39,7 @@ type authority struct {
 
 func newAuthority(t *testing.T) authority {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	record, pkcs8, err := ca.NewX509Authority(td, 30*24*time.Hour, time.Now())
+	record, pkcs8, err := ca.NewX509Authority(td, identity.P256, 30*24*time.Hour, time.Now())
 	if err != nil {
 		t.Fatalf("creating a root: %v", err)
 	}

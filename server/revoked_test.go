@@ -27,7 +27,7 @@ import (
 // authorityUnder is an authority below the upstream, and a member that signs under it.
 func authorityUnder(t *testing.T, w *world.World, u ca.Upstream, member string) (identity.Authority, *ca.CA) {
 	t.Helper()
-	a, key, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.TD, u, nil, time.Hour, time.Now)
+	a, key, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.TD, identity.P256, u, nil, time.Hour, time.Now)
 	if err != nil {
 		t.Fatal(err)
 	}

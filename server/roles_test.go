@@ -545,7 +545,7 @@ func TestAdminsOfOtherClusters(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	a, der, err := ca.NewX509Authority(td, time.Hour, time.Now())
+	a, der, err := ca.NewX509Authority(td, identity.P256, time.Hour, time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -589,7 +589,7 @@ func TestAdminsByAnotherAuthority(t *testing.T) {
 		&adminv1.Empty{}); err != nil {
 		t.Fatal(err)
 	}
-	a, der, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.TD, u, nil, time.Hour, time.Now)
+	a, der, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.TD, identity.P256, u, nil, time.Hour, time.Now)
 	if err != nil {
 		t.Fatal(err)
 	}

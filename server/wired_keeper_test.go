@@ -43,7 +43,7 @@ func TestKeptThoughItCannotSign(t *testing.T) {
 	}
 	full.Store(false)
 	before := w.Kept.Load()
-	next, _, err := ca.NewX509Authority(w.TD, time.Hour, time.Now())
+	next, _, err := ca.NewX509Authority(w.TD, identity.P256, time.Hour, time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}

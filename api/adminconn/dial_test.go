@@ -26,7 +26,7 @@ func must[T any](v T, err error) T {
 
 func TestMemberUnderARevokedAuthority(t *testing.T) {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	authority, pkcs8, err := ca.NewX509Authority(td, 30*24*time.Hour, time.Now())
+	authority, pkcs8, err := ca.NewX509Authority(td, identity.P256, 30*24*time.Hour, time.Now())
 	if err != nil {
 		t.Fatalf("creating an authority: %v", err)
 	}

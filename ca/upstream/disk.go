@@ -106,7 +106,7 @@ func (d *Disk) readFiles() (*diskCA, error) {
 		if out.roots, err = decodePEM(d.cfg.RootsFile, raw); err != nil {
 			return nil, err
 		}
-		if usable, leftOut := ca.UsableRoots(out.roots); len(usable) == 0 {
+		if usable, leftOut := ca.UsableRoots(out.roots, true); len(usable) == 0 {
 			return nil, fmt.Errorf("%s has no usable root: %w", d.cfg.RootsFile, leftOut)
 		}
 	}

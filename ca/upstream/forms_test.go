@@ -68,7 +68,7 @@ func TestDiskRefusesRootsWithMLDSA(t *testing.T) {
 		}
 		chain = append(chain, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})...)
 	}
-	const want = "mldsa.PublicKey is not supported"
+	const want = "the upstream CA uses ML-DSA"
 	_, err = newAuthority(disk(t, folder(t, chain, mid.keyPEM(t), nil)))
 	if err == nil || !strings.Contains(err.Error(), want) {
 		t.Errorf("got the error %v, want one with %q", err, want)

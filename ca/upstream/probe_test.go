@@ -65,7 +65,8 @@ func TestDiskProbeAgreesWithARealSignature(t *testing.T) {
 	} {
 		disk := diskWith(t, c.edit)
 		_, probed := disk.Probe(t.Context(), trustDomain())
-		_, _, signed := ca.NewX509AuthorityUnder(t.Context(), trustDomain(), disk, nil, 24*time.Hour, time.Now)
+		_, _, signed := ca.NewX509AuthorityUnder(t.Context(), trustDomain(), identity.P256, disk, nil, 24*time.Hour,
+			time.Now)
 		if !strings.Contains(fmt.Sprint(probed), c.want) || (probed == nil) != (signed == nil) {
 			t.Errorf("case %d: the probe gives %v and a signature gives %v, want %q", i, probed, signed, c.want)
 		}

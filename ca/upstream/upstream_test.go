@@ -119,7 +119,8 @@ func disk(t testing.TB, cfg DiskConfig) *Disk {
 
 // newAuthority makes an authority with all the checks that a member applies.
 func newAuthority(up ca.Upstream) (identity.Authority, error) {
-	a, _, err := ca.NewX509AuthorityUnder(context.Background(), trustDomain(), up, nil, 12*time.Hour, time.Now)
+	a, _, err := ca.NewX509AuthorityUnder(context.Background(), trustDomain(), identity.P256, up, nil, 12*time.Hour,
+		time.Now)
 	return a, err
 }
 

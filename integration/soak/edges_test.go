@@ -70,7 +70,8 @@ func TestEdges(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, _, err := ca.NewX509AuthorityUnder(t.Context(), spiffeid.RequireTrustDomainFromString(trustDomain), disk,
+	if _, _, err := ca.NewX509AuthorityUnder(t.Context(), spiffeid.RequireTrustDomainFromString(trustDomain),
+		identity.P256, disk,
 		nil, 30*day, e.w.now); err != nil {
 		t.Error(err)
 	}

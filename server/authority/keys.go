@@ -47,9 +47,13 @@ func (k *Keys) ttl() time.Duration { return cmp.Or(k.AuthorityTTL, 365*24*time.H
 func (k *Keys) makeAuthority(ctx context.Context, kind identity.AuthorityKind) (identity.Authority, error) {
 	switch {
 	case kind != identity.AuthorityX509:
-		return k.sealKey(ca.NewJWTAuthority(cmp.Or(k.JWTAlgorithm, "ES256"), k.ttl(), k.Now()))
+		alg := identity.P256
+		if k.JWTAlgorithm == "RS256" {
+			alg = identity.RSA2048
+		}
+		return k.sealKey(ca.NewJWTAuthority(alg, k.ttl(), k.Now()))
 	case k.X509Key == nil:
-		return k.sealKey(ca.NewX509Authority(k.TrustDomain, k.ttl(), k.Now()))
+		return k.sealKey(ca.NewX509Authority(k.TrustDomain, identity.P256, k.ttl(), k.Now()))
 	}
 	signer, uri, err := k.X509Key(ctx)
 	if err != nil {
@@ -61,7 +65,7 @@ func (k *Keys) makeAuthority(ctx context.Context, kind identity.AuthorityKind) (
 // makeUnder returns an x509 authority that the upstream has signed, with its key sealed, or nil. Like
 // ca.NewX509AuthorityUnder, it may return an authority together with an error.
 func (k *Keys) makeUnder(ctx context.Context, up Upstream, active *identity.Authority) (*identity.Authority, error) {
-	a, key, requestErr := ca.NewX509AuthorityUnder(ctx, k.TrustDomain, up, active, k.ttl(), k.Now)
+	a, key, requestErr := ca.NewX509AuthorityUnder(ctx, k.TrustDomain, identity.P256, up, active, k.ttl(), k.Now)
 	if key == nil {
 		return nil, outsideError(requestErr)
 	}

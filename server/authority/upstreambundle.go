@@ -20,7 +20,7 @@ import (
 
 // withUsableRoots returns the bundle without the roots that cannot be published, and an error if no root remains.
 func (u *upstreamLoop) withUsableRoots(reported *identity.Above) (*identity.Above, error) {
-	usable, leftOut := ca.UsableRoots(reported.X509)
+	usable, leftOut := ca.UsableRoots(reported.X509, false)
 	if leftOut == nil || len(usable) == 0 {
 		return reported, leftOut
 	}

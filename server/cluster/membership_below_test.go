@@ -126,7 +126,7 @@ func TestMembersByAnotherAuthorityGetNoKeys(t *testing.T) {
 		&memberv1.KeyringRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	a, key, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.TD, u, nil, time.Hour, time.Now)
+	a, key, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.TD, identity.P256, u, nil, time.Hour, time.Now)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -453,7 +453,7 @@ func TestBundleIsPushed(t *testing.T) {
 	_, cert := w.Agent(t, "a1", "")
 	s := w.Sync(t, w.Dial(t, cert))
 	w.WantNothing(s)
-	next, key, err := ca.NewX509Authority(w.TD, time.Hour, time.Now())
+	next, key, err := ca.NewX509Authority(w.TD, identity.P256, time.Hour, time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}

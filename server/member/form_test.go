@@ -94,7 +94,7 @@ func (m *fakeMember) Join(_ context.Context, req *memberv1.JoinRequest) (*member
 func newFakeMember(t *testing.T, trustDomain string) *fakeMember {
 	t.Helper()
 	td := spiffeid.RequireTrustDomainFromString(trustDomain)
-	a, der, err := ca.NewX509Authority(td, time.Hour, time.Now())
+	a, der, err := ca.NewX509Authority(td, identity.P256, time.Hour, time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}

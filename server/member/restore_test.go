@@ -66,7 +66,7 @@ func (p *past) live(t *testing.T, m *member, w *store.Writer, from int) {
 		p.revision = e.Revision
 	}
 	for range 3 {
-		a, _, err := ca.NewX509Authority(m.td, time.Hour, time.Now())
+		a, _, err := ca.NewX509Authority(m.td, identity.P256, time.Hour, time.Now())
 		if err != nil {
 			t.Fatal(err)
 		}

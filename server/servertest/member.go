@@ -105,8 +105,8 @@ func (r *Member) WithAuthorities() *Member {
 		a.SealedKey, _ = FakeSeal(key, identity.AuthorityAD(r.TD, a.Kind, a.ID))
 		r.State.Must(ErrOf(r.State.CreateAuthority(r.T.Context(), a)))
 	}
-	create(ca.NewX509Authority(r.TD, 365*24*time.Hour, r.Now))
-	create(ca.NewJWTAuthority("ES256", 365*24*time.Hour, r.Now))
+	create(ca.NewX509Authority(r.TD, identity.P256, 365*24*time.Hour, r.Now))
+	create(ca.NewJWTAuthority(identity.P256, 365*24*time.Hour, r.Now))
 	r.State.Must(r.CA.SetAuthorities(r.State.Authorities(), FakeOpen))
 	return r
 }

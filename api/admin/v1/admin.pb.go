@@ -2134,6 +2134,7 @@ type ListAuthoritiesResponse_Authority struct {
 	Key           string                 `protobuf:"bytes,6,opt,name=key,proto3" json:"key,omitempty"`                            // "sealed", or the URI of the KMS or HSM key
 	SealTerm      uint32                 `protobuf:"varint,7,opt,name=seal_term,json=sealTerm,proto3" json:"seal_term,omitempty"` // of a sealed key
 	Upstream      string                 `protobuf:"bytes,8,opt,name=upstream,proto3" json:"upstream,omitempty"`
+	Algorithm     string                 `protobuf:"bytes,9,opt,name=algorithm,proto3" json:"algorithm,omitempty"` // of its key, such as ec-p256
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2220,6 +2221,13 @@ func (x *ListAuthoritiesResponse_Authority) GetSealTerm() uint32 {
 func (x *ListAuthoritiesResponse_Authority) GetUpstream() string {
 	if x != nil {
 		return x.Upstream
+	}
+	return ""
+}
+
+func (x *ListAuthoritiesResponse_Authority) GetAlgorithm() string {
+	if x != nil {
+		return x.Algorithm
 	}
 	return ""
 }
@@ -2478,9 +2486,9 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"started_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\tstartedAt\x12\x1f\n" +
 	"\vholds_level\x18\x11 \x01(\bR\n" +
-	"holdsLevel\"\xfb\x02\n" +
+	"holdsLevel\"\x99\x03\n" +
 	"\x17ListAuthoritiesResponse\x12Y\n" +
-	"\vauthorities\x18\x01 \x03(\v27.countersign.admin.v1.ListAuthoritiesResponse.AuthorityR\vauthorities\x1a\x84\x02\n" +
+	"\vauthorities\x18\x01 \x03(\v27.countersign.admin.v1.ListAuthoritiesResponse.AuthorityR\vauthorities\x1a\xa2\x02\n" +
 	"\tAuthority\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n" +
@@ -2490,7 +2498,8 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\tnot_after\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\bnotAfter\x12\x10\n" +
 	"\x03key\x18\x06 \x01(\tR\x03key\x12\x1b\n" +
 	"\tseal_term\x18\a \x01(\rR\bsealTerm\x12\x1a\n" +
-	"\bupstream\x18\b \x01(\tR\bupstream\"\xf2\x03\n" +
+	"\bupstream\x18\b \x01(\tR\bupstream\x12\x1c\n" +
+	"\talgorithm\x18\t \x01(\tR\talgorithm\"\xf2\x03\n" +
 	"\x12SealStatusResponse\x12C\n" +
 	"\x05terms\x18\x01 \x03(\v2-.countersign.admin.v1.SealStatusResponse.TermR\x05terms\x12I\n" +
 	"\amembers\x18\x02 \x03(\v2/.countersign.admin.v1.SealStatusResponse.MemberR\amembers\x12\x16\n" +

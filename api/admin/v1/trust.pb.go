@@ -36,6 +36,8 @@ type RotateRequest struct {
 	// An authority that is compromised: it must be the active one of the kind, the rotation waits for a few seconds only before
 	// the new one signs, and what the old one signed is replaced at once.
 	Compromised   string `protobuf:"bytes,7,opt,name=compromised,proto3" json:"compromised,omitempty"`
+	Algorithm     string `protobuf:"bytes,8,opt,name=algorithm,proto3" json:"algorithm,omitempty"` // ec-p256, ec-p384 or ml-dsa-65; empty: that of the active authority
+	Accept        bool   `protobuf:"varint,9,opt,name=accept,proto3" json:"accept,omitempty"`      // change to ML-DSA although some holders cannot be asked whether they can use it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -117,6 +119,20 @@ func (x *RotateRequest) GetCompromised() string {
 		return x.Compromised
 	}
 	return ""
+}
+
+func (x *RotateRequest) GetAlgorithm() string {
+	if x != nil {
+		return x.Algorithm
+	}
+	return ""
+}
+
+func (x *RotateRequest) GetAccept() bool {
+	if x != nil {
+		return x.Accept
+	}
+	return false
 }
 
 type RotationRequest struct {
@@ -297,6 +313,7 @@ type RollbackRequest struct {
 	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	Force         bool                   `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"` // also back to an authority that was tainted
 	DryRun        bool                   `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	Now           bool                   `protobuf:"varint,4,opt,name=now,proto3" json:"now,omitempty"` // taint the rejected authority, and revoke it within seconds even if SVIDs still depend on it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -352,6 +369,13 @@ func (x *RollbackRequest) GetDryRun() bool {
 	return false
 }
 
+func (x *RollbackRequest) GetNow() bool {
+	if x != nil {
+		return x.Now
+	}
+	return false
+}
+
 type Rotation struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Kind         string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
@@ -371,7 +395,9 @@ type Rotation struct {
 	Holders      []*TrustHolder         `protobuf:"bytes,15,rep,name=holders,proto3" json:"holders,omitempty"`
 	// The rotation was rolled back. In the phases revoke and done, the authorities have swapped places: new_authority is
 	// the original one, which signs again, and old_authority is the rejected one.
-	Rollback      bool `protobuf:"varint,16,opt,name=rollback,proto3" json:"rollback,omitempty"`
+	Rollback      bool   `protobuf:"varint,16,opt,name=rollback,proto3" json:"rollback,omitempty"`
+	Algorithm     string `protobuf:"bytes,17,opt,name=algorithm,proto3" json:"algorithm,omitempty"` // to which the rotation changes; empty: it changes none
+	Refusal       string `protobuf:"bytes,18,opt,name=refusal,proto3" json:"refusal,omitempty"`     // of a dry run: why the change of the algorithm would be refused
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -516,6 +542,20 @@ func (x *Rotation) GetRollback() bool {
 		return x.Rollback
 	}
 	return false
+}
+
+func (x *Rotation) GetAlgorithm() string {
+	if x != nil {
+		return x.Algorithm
+	}
+	return ""
+}
+
+func (x *Rotation) GetRefusal() string {
+	if x != nil {
+		return x.Refusal
+	}
+	return ""
 }
 
 // TrustHolder says whether a change has reached somebody who holds the trust domain's roots or JWT keys.
@@ -1064,7 +1104,7 @@ var File_api_admin_v1_trust_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\n" +
-	"\x18api/admin/v1/trust.proto\x12\x14countersign.admin.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x88\x02\n" +
+	"\x18api/admin/v1/trust.proto\x12\x14countersign.admin.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xbe\x02\n" +
 	"\rRotateRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12<\n" +
 	"\fack_deadline\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\vackDeadline\x12<\n" +
@@ -1072,7 +1112,9 @@ const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\x05taint\x18\x04 \x01(\bR\x05taint\x12\x16\n" +
 	"\x06ignore\x18\x05 \x03(\tR\x06ignore\x12\x17\n" +
 	"\adry_run\x18\x06 \x01(\bR\x06dryRun\x12 \n" +
-	"\vcompromised\x18\a \x01(\tR\vcompromised\"?\n" +
+	"\vcompromised\x18\a \x01(\tR\vcompromised\x12\x1c\n" +
+	"\talgorithm\x18\b \x01(\tR\talgorithm\x12\x16\n" +
+	"\x06accept\x18\t \x01(\bR\x06accept\"?\n" +
 	"\x0fRotationRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
 	"\aholders\x18\x02 \x01(\bR\aholders\"\x89\x01\n" +
@@ -1083,11 +1125,12 @@ const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x16\n" +
 	"\x06ignore\x18\x02 \x03(\tR\x06ignore\x12<\n" +
 	"\fack_deadline\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\vackDeadline\x12<\n" +
-	"\fuse_deadline\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\vuseDeadline\"T\n" +
+	"\fuse_deadline\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\vuseDeadline\"f\n" +
 	"\x0fRollbackRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\xdf\x04\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12\x10\n" +
+	"\x03now\x18\x04 \x01(\bR\x03now\"\x97\x05\n" +
 	"\bRotation\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x14\n" +
 	"\x05phase\x18\x02 \x01(\tR\x05phase\x12#\n" +
@@ -1107,7 +1150,9 @@ const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\adry_run\x18\r \x01(\bR\x06dryRun\x12\x14\n" +
 	"\x05taint\x18\x0e \x01(\bR\x05taint\x12;\n" +
 	"\aholders\x18\x0f \x03(\v2!.countersign.admin.v1.TrustHolderR\aholders\x12\x1a\n" +
-	"\brollback\x18\x10 \x01(\bR\brollback\"\xbe\x01\n" +
+	"\brollback\x18\x10 \x01(\bR\brollback\x12\x1c\n" +
+	"\talgorithm\x18\x11 \x01(\tR\talgorithm\x12\x18\n" +
+	"\arefusal\x18\x12 \x01(\tR\arefusal\"\xbe\x01\n" +
 	"\vTrustHolder\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +

@@ -25,9 +25,12 @@ const (
 )
 
 type ReportRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`           // x509 or jwt
-	Authority     string                 `protobuf:"bytes,2,opt,name=authority,proto3" json:"authority,omitempty"` // ID
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Kind      string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`           // x509 or jwt
+	Authority string                 `protobuf:"bytes,2,opt,name=authority,proto3" json:"authority,omitempty"` // ID
+	// If set, the parties are only the connected agents and sidecars that cannot use this algorithm, and no_key says that
+	// the member cannot. It needs feature level 11.
+	Algorithm     string `protobuf:"bytes,3,opt,name=algorithm,proto3" json:"algorithm,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -72,6 +75,13 @@ func (x *ReportRequest) GetKind() string {
 func (x *ReportRequest) GetAuthority() string {
 	if x != nil {
 		return x.Authority
+	}
+	return ""
+}
+
+func (x *ReportRequest) GetAlgorithm() string {
+	if x != nil {
+		return x.Algorithm
 	}
 	return ""
 }
@@ -541,6 +551,7 @@ type ReportResponse_Party struct {
 	// What the agent says that it holds, even if the member has not reached that.
 	ClaimedSequence uint64 `protobuf:"varint,30,opt,name=claimed_sequence,json=claimedSequence,proto3" json:"claimed_sequence,omitempty"`
 	ClaimedMark     uint64 `protobuf:"varint,31,opt,name=claimed_mark,json=claimedMark,proto3" json:"claimed_mark,omitempty"`
+	Proxy           string `protobuf:"bytes,40,opt,name=proxy,proto3" json:"proxy,omitempty"` // with ReportRequest.algorithm: the SPIFFE ID of its proxy that is the reason; empty: itself
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -680,14 +691,22 @@ func (x *ReportResponse_Party) GetClaimedMark() uint64 {
 	return 0
 }
 
+func (x *ReportResponse_Party) GetProxy() string {
+	if x != nil {
+		return x.Proxy
+	}
+	return ""
+}
+
 var File_api_member_v1_member_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_member_proto_rawDesc = "" +
 	"\n" +
-	"\x1aapi/member/v1/member.proto\x12\x15countersign.member.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"A\n" +
+	"\x1aapi/member/v1/member.proto\x12\x15countersign.member.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"_\n" +
 	"\rReportRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x1c\n" +
-	"\tauthority\x18\x02 \x01(\tR\tauthority\"\xeb\a\n" +
+	"\tauthority\x18\x02 \x01(\tR\tauthority\x12\x1c\n" +
+	"\talgorithm\x18\x03 \x01(\tR\talgorithm\"\x81\b\n" +
 	"\x0eReportResponse\x12>\n" +
 	"\x04self\x18\x01 \x01(\v2*.countersign.member.v1.ReportResponse.SelfR\x04self\x12E\n" +
 	"\aparties\x18\x02 \x03(\v2+.countersign.member.v1.ReportResponse.PartyR\aparties\x1a\xde\x02\n" +
@@ -703,7 +722,7 @@ const file_api_member_v1_member_proto_rawDesc = "" +
 	"\n" +
 	"longest_ms\x18\x06 \x01(\x03R\tlongestMs\x12\x15\n" +
 	"\x06no_key\x18\a \x01(\tR\x05noKey\x12,\n" +
-	"\x03now\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x03now\x1a\xf0\x03\n" +
+	"\x03now\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x03now\x1a\x86\x04\n" +
 	"\x05Party\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1c\n" +
 	"\tconnected\x18\x02 \x01(\bR\tconnected\x123\n" +
@@ -720,7 +739,8 @@ const file_api_member_v1_member_proto_rawDesc = "" +
 	"\aaddress\x18\f \x01(\tR\aaddress\x12\x1a\n" +
 	"\binstance\x18\r \x01(\tR\binstance\x12)\n" +
 	"\x10claimed_sequence\x18\x1e \x01(\x04R\x0fclaimedSequence\x12!\n" +
-	"\fclaimed_mark\x18\x1f \x01(\x04R\vclaimedMark\"\x10\n" +
+	"\fclaimed_mark\x18\x1f \x01(\x04R\vclaimedMark\x12\x14\n" +
+	"\x05proxy\x18( \x01(\tR\x05proxy\"\x10\n" +
 	"\x0eKeyringRequest\"+\n" +
 	"\x0fKeyringResponse\x12\x18\n" +
 	"\akeyring\x18\x01 \x01(\fR\akeyring\"\xae\x01\n" +

@@ -119,6 +119,7 @@ type WatchRulesRequest struct {
 	OnlyRevoked      bool                   `protobuf:"varint,2,opt,name=only_revoked,json=onlyRevoked,proto3" json:"only_revoked,omitempty"`                // the proxy has no inbound listener, and needs no rules
 	TakesRevocations bool                   `protobuf:"varint,3,opt,name=takes_revocations,json=takesRevocations,proto3" json:"takes_revocations,omitempty"` // the proxy enforces them, and is sent none otherwise
 	ReadsStamps      bool                   `protobuf:"varint,20,opt,name=reads_stamps,json=readsStamps,proto3" json:"reads_stamps,omitempty"`               // see revocation.Stamp; an agent sends no rules or revocations without it
+	Algorithms       []string               `protobuf:"bytes,21,rep,name=algorithms,proto3" json:"algorithms,omitempty"`                                     // of authorities, that it can use: see identity.UsableAlgorithms
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -179,6 +180,13 @@ func (x *WatchRulesRequest) GetReadsStamps() bool {
 		return x.ReadsStamps
 	}
 	return false
+}
+
+func (x *WatchRulesRequest) GetAlgorithms() []string {
+	if x != nil {
+		return x.Algorithms
+	}
+	return nil
 }
 
 // RuleSet is all rules of one destination, or a part of them. The fields of the last part count for the whole set.
@@ -1194,12 +1202,15 @@ const file_api_mesh_v1_mesh_proto_rawDesc = "" +
 	"\n" +
 	"spiffe_ids\x18\x01 \x03(\tR\tspiffeIds\"2\n" +
 	"\x12CheckPeersResponse\x12\x1c\n" +
-	"\twithdrawn\x18\x01 \x03(\tR\twithdrawn\"\xa3\x01\n" +
+	"\twithdrawn\x18\x01 \x03(\tR\twithdrawn\"\xc3\x01\n" +
 	"\x11WatchRulesRequest\x12\x1b\n" +
 	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12!\n" +
 	"\fonly_revoked\x18\x02 \x01(\bR\vonlyRevoked\x12+\n" +
 	"\x11takes_revocations\x18\x03 \x01(\bR\x10takesRevocations\x12!\n" +
-	"\freads_stamps\x18\x14 \x01(\bR\vreadsStamps\"\x8c\x03\n" +
+	"\freads_stamps\x18\x14 \x01(\bR\vreadsStamps\x12\x1e\n" +
+	"\n" +
+	"algorithms\x18\x15 \x03(\tR\n" +
+	"algorithms\"\x8c\x03\n" +
 	"\aRuleSet\x12\x1b\n" +
 	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12'\n" +

@@ -603,8 +603,9 @@ type Hello struct {
 	HighestMark  uint64 `protobuf:"varint,32,opt,name=highest_mark,json=highestMark,proto3" json:"highest_mark,omitempty"` // of the revocations that it has
 	KernelLacks  uint32 `protobuf:"varint,50,opt,name=kernel_lacks,json=kernelLacks,proto3" json:"kernel_lacks,omitempty"` // what the mesh needs and the node's kernel does not have: see kernel.Features
 	// Whether the agent would attest by a certificate (x509pop) next time.
-	HasCertificate *bool `protobuf:"varint,51,opt,name=has_certificate,json=hasCertificate,proto3,oneof" json:"has_certificate,omitempty"`
-	TakesCurrent   bool  `protobuf:"varint,52,opt,name=takes_current,json=takesCurrent,proto3" json:"takes_current,omitempty"` // see SyncResponse.current
+	HasCertificate *bool    `protobuf:"varint,51,opt,name=has_certificate,json=hasCertificate,proto3,oneof" json:"has_certificate,omitempty"`
+	TakesCurrent   bool     `protobuf:"varint,52,opt,name=takes_current,json=takesCurrent,proto3" json:"takes_current,omitempty"` // see SyncResponse.current
+	Algorithms     []string `protobuf:"bytes,60,rep,name=algorithms,proto3" json:"algorithms,omitempty"`                          // of authorities, that it can use: see identity.UsableAlgorithms
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -756,6 +757,13 @@ func (x *Hello) GetTakesCurrent() bool {
 		return x.TakesCurrent
 	}
 	return false
+}
+
+func (x *Hello) GetAlgorithms() []string {
+	if x != nil {
+		return x.Algorithms
+	}
+	return nil
 }
 
 // ShowCertificate asks the agent to read its node's certificate now.
@@ -1852,8 +1860,9 @@ func (x *RulesAck) GetProxyRunning() bool {
 type RevocationsAck struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Revision      uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
-	Proxies       uint32                 `protobuf:"varint,2,opt,name=proxies,proto3" json:"proxies,omitempty"`                        // that take revocations
-	OldProxies    []string               `protobuf:"bytes,3,rep,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"` // the SPIFFE IDs of those that do not; at the most 64
+	Proxies       uint32                 `protobuf:"varint,2,opt,name=proxies,proto3" json:"proxies,omitempty"`                                                                                                  // that take revocations
+	OldProxies    []string               `protobuf:"bytes,3,rep,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"`                                                                           // the SPIFFE IDs of those that do not; at the most 64
+	ProxyLacks    map[string]string      `protobuf:"bytes,4,rep,name=proxy_lacks,json=proxyLacks,proto3" json:"proxy_lacks,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // for each algorithm that some proxy cannot use, the SPIFFE ID of one such proxy
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1905,6 +1914,13 @@ func (x *RevocationsAck) GetProxies() uint32 {
 func (x *RevocationsAck) GetOldProxies() []string {
 	if x != nil {
 		return x.OldProxies
+	}
+	return nil
+}
+
+func (x *RevocationsAck) GetProxyLacks() map[string]string {
+	if x != nil {
+		return x.ProxyLacks
 	}
 	return nil
 }
@@ -2829,7 +2845,7 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\x06report\x18\x06 \x01(\v2\x1b.countersign.node.v1.ReportH\x00R\x06report\x12N\n" +
 	"\x0frevocations_ack\x18\a \x01(\v2#.countersign.node.v1.RevocationsAckH\x00R\x0erevocationsAck\x12H\n" +
 	"\vcertificate\x18\b \x01(\v2$.countersign.node.v1.NodeCertificateH\x00R\vcertificateB\t\n" +
-	"\amessage\"\xf2\x04\n" +
+	"\amessage\"\x92\x05\n" +
 	"\x05Hello\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12\x1b\n" +
 	"\tkube_node\x18\x02 \x01(\tR\bkubeNode\x12\x14\n" +
@@ -2848,7 +2864,10 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\fhighest_mark\x18  \x01(\x04R\vhighestMark\x12!\n" +
 	"\fkernel_lacks\x182 \x01(\rR\vkernelLacks\x12,\n" +
 	"\x0fhas_certificate\x183 \x01(\bH\x00R\x0ehasCertificate\x88\x01\x01\x12#\n" +
-	"\rtakes_current\x184 \x01(\bR\ftakesCurrentB\x12\n" +
+	"\rtakes_current\x184 \x01(\bR\ftakesCurrent\x12\x1e\n" +
+	"\n" +
+	"algorithms\x18< \x03(\tR\n" +
+	"algorithmsB\x12\n" +
 	"\x10_has_certificate\"\x11\n" +
 	"\x0fShowCertificate\"=\n" +
 	"\x0fNodeCertificate\x12\x14\n" +
@@ -2973,12 +2992,17 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\bRulesAck\x12\x1b\n" +
 	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12#\n" +
-	"\rproxy_running\x18\x03 \x01(\bR\fproxyRunning\"\x8e\x01\n" +
+	"\rproxy_running\x18\x03 \x01(\bR\fproxyRunning\"\xa3\x02\n" +
 	"\x0eRevocationsAck\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x18\n" +
 	"\aproxies\x18\x02 \x01(\rR\aproxies\x12\x1f\n" +
 	"\vold_proxies\x18\x03 \x03(\tR\n" +
-	"oldProxiesJ\x04\b\x14\x10\x15J\x04\b\x15\x10\x16R\x11stampless_proxiesR\x06egress\"\x84\x01\n" +
+	"oldProxies\x12T\n" +
+	"\vproxy_lacks\x18\x04 \x03(\v23.countersign.node.v1.RevocationsAck.ProxyLacksEntryR\n" +
+	"proxyLacks\x1a=\n" +
+	"\x0fProxyLacksEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01J\x04\b\x14\x10\x15J\x04\b\x15\x10\x16R\x11stampless_proxiesR\x06egress\"\x84\x01\n" +
 	"\x06Report\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x122\n" +
 	"\x06proofs\x18\x02 \x03(\v2\x1a.countersign.node.v1.ProofR\x06proofs\x126\n" +
@@ -3006,7 +3030,7 @@ func file_api_node_v1_node_proto_rawDescGZIP() []byte {
 }
 
 var file_api_node_v1_node_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_api_node_v1_node_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_api_node_v1_node_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_api_node_v1_node_proto_goTypes = []any{
 	(HeldSecret_Place)(0),          // 0: countersign.node.v1.HeldSecret.Place
 	(*AttestRequest)(nil),          // 1: countersign.node.v1.AttestRequest
@@ -3041,15 +3065,16 @@ var file_api_node_v1_node_proto_goTypes = []any{
 	(*State_Bundles)(nil),          // 30: countersign.node.v1.State.Bundles
 	(*State_Members)(nil),          // 31: countersign.node.v1.State.Members
 	(*Changed_Loss)(nil),           // 32: countersign.node.v1.Changed.Loss
-	(*v1.Bundle)(nil),              // 33: countersign.workload.v1.Bundle
-	(*timestamppb.Timestamp)(nil),  // 34: google.protobuf.Timestamp
-	(*v11.Revocations)(nil),        // 35: countersign.mesh.v1.Revocations
-	(*v11.Traffic)(nil),            // 36: countersign.mesh.v1.Traffic
+	nil,                            // 33: countersign.node.v1.RevocationsAck.ProxyLacksEntry
+	(*v1.Bundle)(nil),              // 34: countersign.workload.v1.Bundle
+	(*timestamppb.Timestamp)(nil),  // 35: google.protobuf.Timestamp
+	(*v11.Revocations)(nil),        // 36: countersign.mesh.v1.Revocations
+	(*v11.Traffic)(nil),            // 37: countersign.mesh.v1.Traffic
 }
 var file_api_node_v1_node_proto_depIdxs = []int32{
 	23, // 0: countersign.node.v1.AttestRequest.begin:type_name -> countersign.node.v1.AttestRequest.Begin
 	4,  // 1: countersign.node.v1.AttestResponse.svid:type_name -> countersign.node.v1.AgentSVID
-	33, // 2: countersign.node.v1.AgentSVID.bundle:type_name -> countersign.workload.v1.Bundle
+	34, // 2: countersign.node.v1.AgentSVID.bundle:type_name -> countersign.workload.v1.Bundle
 	6,  // 3: countersign.node.v1.SyncRequest.hello:type_name -> countersign.node.v1.Hello
 	9,  // 4: countersign.node.v1.SyncRequest.watch:type_name -> countersign.node.v1.Watch
 	12, // 5: countersign.node.v1.SyncRequest.ack:type_name -> countersign.node.v1.Ack
@@ -3063,40 +3088,41 @@ var file_api_node_v1_node_proto_depIdxs = []int32{
 	11, // 13: countersign.node.v1.HeldSecrets.held:type_name -> countersign.node.v1.HeldSecret
 	0,  // 14: countersign.node.v1.HeldSecret.place:type_name -> countersign.node.v1.HeldSecret.Place
 	29, // 15: countersign.node.v1.Ack.uses:type_name -> countersign.node.v1.Ack.Use
-	34, // 16: countersign.node.v1.Ack.since:type_name -> google.protobuf.Timestamp
+	35, // 16: countersign.node.v1.Ack.since:type_name -> google.protobuf.Timestamp
 	14, // 17: countersign.node.v1.SyncResponse.state:type_name -> countersign.node.v1.State
 	15, // 18: countersign.node.v1.SyncResponse.changed:type_name -> countersign.node.v1.Changed
 	18, // 19: countersign.node.v1.SyncResponse.rules:type_name -> countersign.node.v1.Rules
 	22, // 20: countersign.node.v1.SyncResponse.recorded:type_name -> countersign.node.v1.Recorded
-	35, // 21: countersign.node.v1.SyncResponse.revocations:type_name -> countersign.mesh.v1.Revocations
+	36, // 21: countersign.node.v1.SyncResponse.revocations:type_name -> countersign.mesh.v1.Revocations
 	7,  // 22: countersign.node.v1.SyncResponse.show_certificate:type_name -> countersign.node.v1.ShowCertificate
 	30, // 23: countersign.node.v1.State.bundles:type_name -> countersign.node.v1.State.Bundles
 	31, // 24: countersign.node.v1.State.members:type_name -> countersign.node.v1.State.Members
 	32, // 25: countersign.node.v1.Changed.losses:type_name -> countersign.node.v1.Changed.Loss
 	16, // 26: countersign.node.v1.Subscribe.proofs:type_name -> countersign.node.v1.Proof
-	34, // 27: countersign.node.v1.Rules.valid_until:type_name -> google.protobuf.Timestamp
-	16, // 28: countersign.node.v1.Report.proofs:type_name -> countersign.node.v1.Proof
-	36, // 29: countersign.node.v1.Report.traffic:type_name -> countersign.mesh.v1.Traffic
-	25, // 30: countersign.node.v1.AttestRequest.Begin.x509pop:type_name -> countersign.node.v1.AttestRequest.X509Pop
-	26, // 31: countersign.node.v1.AttestRequest.Begin.lasting:type_name -> countersign.node.v1.AttestRequest.Lasting
-	24, // 32: countersign.node.v1.AttestRequest.Begin.other:type_name -> countersign.node.v1.AttestRequest.Evidence
-	28, // 33: countersign.node.v1.Watch.Workload.entries:type_name -> countersign.node.v1.Watch.EntryRef
-	34, // 34: countersign.node.v1.Ack.Use.until:type_name -> google.protobuf.Timestamp
-	33, // 35: countersign.node.v1.State.Bundles.own:type_name -> countersign.workload.v1.Bundle
-	33, // 36: countersign.node.v1.State.Bundles.federated:type_name -> countersign.workload.v1.Bundle
-	1,  // 37: countersign.node.v1.Node.Attest:input_type -> countersign.node.v1.AttestRequest
-	3,  // 38: countersign.node.v1.Node.Renew:input_type -> countersign.node.v1.RenewRequest
-	5,  // 39: countersign.node.v1.Node.Sync:input_type -> countersign.node.v1.SyncRequest
-	5,  // 40: countersign.node.v1.Node.Follow:input_type -> countersign.node.v1.SyncRequest
-	2,  // 41: countersign.node.v1.Node.Attest:output_type -> countersign.node.v1.AttestResponse
-	4,  // 42: countersign.node.v1.Node.Renew:output_type -> countersign.node.v1.AgentSVID
-	13, // 43: countersign.node.v1.Node.Sync:output_type -> countersign.node.v1.SyncResponse
-	13, // 44: countersign.node.v1.Node.Follow:output_type -> countersign.node.v1.SyncResponse
-	41, // [41:45] is the sub-list for method output_type
-	37, // [37:41] is the sub-list for method input_type
-	37, // [37:37] is the sub-list for extension type_name
-	37, // [37:37] is the sub-list for extension extendee
-	0,  // [0:37] is the sub-list for field type_name
+	35, // 27: countersign.node.v1.Rules.valid_until:type_name -> google.protobuf.Timestamp
+	33, // 28: countersign.node.v1.RevocationsAck.proxy_lacks:type_name -> countersign.node.v1.RevocationsAck.ProxyLacksEntry
+	16, // 29: countersign.node.v1.Report.proofs:type_name -> countersign.node.v1.Proof
+	37, // 30: countersign.node.v1.Report.traffic:type_name -> countersign.mesh.v1.Traffic
+	25, // 31: countersign.node.v1.AttestRequest.Begin.x509pop:type_name -> countersign.node.v1.AttestRequest.X509Pop
+	26, // 32: countersign.node.v1.AttestRequest.Begin.lasting:type_name -> countersign.node.v1.AttestRequest.Lasting
+	24, // 33: countersign.node.v1.AttestRequest.Begin.other:type_name -> countersign.node.v1.AttestRequest.Evidence
+	28, // 34: countersign.node.v1.Watch.Workload.entries:type_name -> countersign.node.v1.Watch.EntryRef
+	35, // 35: countersign.node.v1.Ack.Use.until:type_name -> google.protobuf.Timestamp
+	34, // 36: countersign.node.v1.State.Bundles.own:type_name -> countersign.workload.v1.Bundle
+	34, // 37: countersign.node.v1.State.Bundles.federated:type_name -> countersign.workload.v1.Bundle
+	1,  // 38: countersign.node.v1.Node.Attest:input_type -> countersign.node.v1.AttestRequest
+	3,  // 39: countersign.node.v1.Node.Renew:input_type -> countersign.node.v1.RenewRequest
+	5,  // 40: countersign.node.v1.Node.Sync:input_type -> countersign.node.v1.SyncRequest
+	5,  // 41: countersign.node.v1.Node.Follow:input_type -> countersign.node.v1.SyncRequest
+	2,  // 42: countersign.node.v1.Node.Attest:output_type -> countersign.node.v1.AttestResponse
+	4,  // 43: countersign.node.v1.Node.Renew:output_type -> countersign.node.v1.AgentSVID
+	13, // 44: countersign.node.v1.Node.Sync:output_type -> countersign.node.v1.SyncResponse
+	13, // 45: countersign.node.v1.Node.Follow:output_type -> countersign.node.v1.SyncResponse
+	42, // [42:46] is the sub-list for method output_type
+	38, // [38:42] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_api_node_v1_node_proto_init() }
@@ -3149,7 +3175,7 @@ func file_api_node_v1_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_node_v1_node_proto_rawDesc), len(file_api_node_v1_node_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   32,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -117,7 +117,7 @@ func largeBackup(t *testing.T, file, key string, size int64) (entries int, fileS
 	if err != nil {
 		t.Fatal(err)
 	}
-	authority, private, err := ca.NewJWTAuthority("ES256", 24*time.Hour, time.Now())
+	authority, private, err := ca.NewJWTAuthority(identity.P256, 24*time.Hour, time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}

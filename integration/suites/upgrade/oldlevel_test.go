@@ -107,7 +107,7 @@ func saveLowLevelBackup(t *testing.T, file, key string) {
 	state := storetest.New(t, td, lowLevel)
 	ring, err := seal.NewKeyring()
 	state.Must(err)
-	authority, private, err := ca.NewJWTAuthority("ES256", 365*24*time.Hour, time.Now())
+	authority, private, err := ca.NewJWTAuthority(identity.P256, 365*24*time.Hour, time.Now())
 	state.Must(err)
 	authority.SealedKey, err = ring.Seal(private, identity.AuthorityAD(td, authority.Kind, authority.ID))
 	state.Must(err)

@@ -12,7 +12,8 @@ import (
 
 func TestBundleMayNotHaveARootOfItsReceiver(t *testing.T) {
 	root := func(td string) [][]byte {
-		a, _, err := ca.NewX509Authority(spiffeid.RequireTrustDomainFromString(td), 24*time.Hour, time.Now())
+		a, _, err := ca.NewX509Authority(spiffeid.RequireTrustDomainFromString(td), identity.P256, 24*time.Hour,
+			time.Now())
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -137,9 +137,9 @@ func (w *world) spireHas(a identity.Authority) (n int) {
 
 func (w *world) prepare(kind identity.AuthorityKind) identity.Authority {
 	w.t.Helper()
-	a, key, err := ca.NewX509Authority(w.TD, 48*time.Hour, w.Now)
+	a, key, err := ca.NewX509Authority(w.TD, identity.P256, 48*time.Hour, w.Now)
 	if kind == identity.AuthorityJWT {
-		a, key, err = ca.NewJWTAuthority("ES256", 48*time.Hour, w.Now)
+		a, key, err = ca.NewJWTAuthority(identity.P256, 48*time.Hour, w.Now)
 	}
 	w.State.Must(err)
 	a.State = identity.AuthorityPrepared
@@ -408,7 +408,7 @@ func (w *world) below() identity.Authority {
 	w.t.Helper()
 	up := servertest.NewUpstream(w.t)
 	up.Now = time.Now
-	a, key, err := ca.NewX509AuthorityUnder(w.t.Context(), w.TD, up, nil, 48*time.Hour, time.Now)
+	a, key, err := ca.NewX509AuthorityUnder(w.t.Context(), w.TD, identity.P256, up, nil, 48*time.Hour, time.Now)
 	w.State.Must(err)
 	a.State = identity.AuthorityPrepared
 	a.SealedKey, _ = servertest.FakeSeal(key, identity.AuthorityAD(w.TD, a.Kind, a.ID))

@@ -93,7 +93,8 @@ func TestRootMayNameOnlyAnUnrelatedTrustDomain(t *testing.T) {
 			TrustDomain: row.partner, URL: "https://" + row.partner + ".test/bundle", Profile: identity.ProfileWeb,
 		}, false, 0)
 		m.State.Must(err)
-		root, _, err := ca.NewX509Authority(spiffeid.RequireTrustDomainFromString(row.named), time.Hour, m.Now)
+		root, _, err := ca.NewX509Authority(spiffeid.RequireTrustDomainFromString(row.named), identity.P256, time.Hour,
+			m.Now)
 		m.State.Must(err)
 		_, err = s.StoreBundle(t.Context(), f, &identity.Bundle{Sequence: 1, X509: [][]byte{root.Cert}})
 		if !errors.Is(err, row.want) {

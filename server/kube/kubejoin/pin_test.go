@@ -26,7 +26,7 @@ func (w *world) lineage(t *testing.T, n int) (all []identity.Authority) {
 	var last crypto.Signer
 	for i := range n {
 		at := w.now.Add(time.Duration(i+1-n) * year / 2)
-		a, der, err := ca.NewX509Authority(w.cfg.TrustDomain, year, at)
+		a, der, err := ca.NewX509Authority(w.cfg.TrustDomain, identity.P256, year, at)
 		must(err)
 		key, err := x509.ParsePKCS8PrivateKey(der)
 		must(err)

@@ -20,7 +20,8 @@ import (
 const dbID = "spiffe://example.org/db"
 
 func (w *world) newRoot() identity.Authority {
-	a, _, err := ca.NewX509Authority(spiffeid.RequireTrustDomainFromString("example.org"), 1000*time.Hour, w.now())
+	a, _, err := ca.NewX509Authority(spiffeid.RequireTrustDomainFromString("example.org"), identity.P256,
+		1000*time.Hour, w.now())
 	w.must(err)
 	a.SealedKey = []byte("sealed")
 	return a

@@ -58,7 +58,7 @@ type Cluster struct {
 
 func newCluster(t *testing.T, fault Fault, caller Caller) *Cluster {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	authority, pkcs8, err := ca.NewX509Authority(td, 30*24*time.Hour, time.Now())
+	authority, pkcs8, err := ca.NewX509Authority(td, identity.P256, 30*24*time.Hour, time.Now())
 	check(t, err)
 	authority.SealedKey = []byte("unused")
 	key, err := x509.ParsePKCS8PrivateKey(pkcs8)

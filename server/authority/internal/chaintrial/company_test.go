@@ -151,7 +151,8 @@ func newCluster(t *testing.T, config ca.Config, up ca.Upstream) (*cluster, error
 	if config.TrustDomain.IsZero() {
 		config.TrustDomain = spiffeid.RequireTrustDomainFromString(trustDomain)
 	}
-	a, key, err := ca.NewX509AuthorityUnder(t.Context(), config.TrustDomain, up, nil, 48*time.Hour, time.Now)
+	a, key, err := ca.NewX509AuthorityUnder(t.Context(), config.TrustDomain, identity.P256, up, nil, 48*time.Hour,
+		time.Now)
 	if key == nil {
 		return nil, err
 	}

@@ -37,7 +37,7 @@ func NewDomain(t *testing.T, name string) *Domain {
 	if d.CA, err = ca.New(ca.Config{TrustDomain: d.Name, MemberName: "m1"}); err != nil {
 		t.Fatal(err)
 	}
-	a, der, err := ca.NewX509Authority(d.Name, time.Hour, time.Now())
+	a, der, err := ca.NewX509Authority(d.Name, identity.P256, time.Hour, time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}
