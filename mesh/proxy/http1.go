@@ -192,7 +192,8 @@ func (h *http1Relay) relayRequest(first bool, earlier *http1Exchange) error {
 			x.end()
 			x.countNoResponse()
 			c.programFailed(err)
-			return h.respond(r, http.StatusBadGateway, noResponse, last || h.isClosing())
+			// A client's pool would keep this connection, while a new one may reach a healthy instance.
+			return h.respond(r, http.StatusBadGateway, noResponse, true)
 		}
 		h.toProgram.to = h.program
 	}

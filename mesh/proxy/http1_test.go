@@ -314,6 +314,20 @@ func TestUnusedConnection(t *testing.T) {
 	}
 }
 
+func TestConnectionToADeadProgramIsNotKeptAlive(t *testing.T) {
+	w := newWorld(t)
+	w.setRules(allow(web, "GET"))
+	client := w.dialTLS(w.as(web))
+	w.program.Close()
+
+	fmt.Fprint(client, request("GET /"))
+	answer := readHead(t, client)
+	if got := textOf(answer); !strings.HasPrefix(got, "502") || !answer.Close {
+		t.Fatalf("got %q with Close = %t, want status 502 and Connection: close", got, answer.Close)
+	}
+	wantEOF(t, client)
+}
+
 func TestNothingFollowsAnUnusualBody(t *testing.T) {
 	w := newWorld(t)
 	w.setRules(allow(web, "GET"))
