@@ -61,6 +61,9 @@ type balancer struct {
 }
 
 // order returns the addresses to try: group by group and each in random order, but those that failed lately last.
+//
+// After its pause, an address comes first for only one connection, until that has succeeded. A machine that is still
+// dead would otherwise hold up its share of all connections for as long as the first of them waits.
 func (b *balancer) order(groups ...[]string) []string {
 	var good, bad []string
 	b.mu.Lock()
@@ -73,6 +76,9 @@ func (b *balancer) order(groups ...[]string) []string {
 				good = append(good, group[i])
 			}
 		}
+	}
+	if len(good) > 0 && !b.failed[good[0]].IsZero() {
+		b.failed[good[0]] = time.Now()
 	}
 	return slices.Concat(good, bad)[:min(len(good)+len(bad), maxAddresses)]
 }

@@ -168,6 +168,10 @@ func TestRoutePrefersIPv4AndAvoidsFailedAddresses(t *testing.T) {
 	wantOrder("after a failure", v6, v4)
 	caller.balancer.failed[v4] = time.Now().Add(-addressPause)
 	wantOrder("after the pause", v4, v6)
+	wantOrder("while one connection tries the address", v6, v4)
+	caller.balancer.note(v4, true)
+	wantOrder("after its success", v4, v6)
+	wantOrder("from then on", v4, v6)
 }
 
 func TestInboundRefusesBeforeTheHandshakeUntilItsProgramIsBack(t *testing.T) {
