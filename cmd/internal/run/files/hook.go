@@ -182,7 +182,8 @@ func (h *Hook) sendSignal(c change) error {
 			"countersign-agent see that process in /proc", h.Signal, pid, startErr)
 	case !c.couldHaveWritten(started, info.ModTime()):
 		return fmt.Errorf("did not send %s, because process %d started after %s was written, so %w that the file "+
-			"belongs to. Start or restart the program", h.Signal, pid, h.PIDFile, errNoProcess)
+			"belongs to. Start or restart the program. If process %[2]d is the program, the clock has jumped, and "+
+			"you can touch the file instead", h.Signal, pid, h.PIDFile, errNoProcess)
 	case os.Geteuid() == 0 && owner != 0 && !runsAs(pid, owner):
 		return fmt.Errorf("did not send %s, because the PID file %s belongs to user %d but process %d runs as "+
 			"another user. Change the file's owner to root or to the user of that process",

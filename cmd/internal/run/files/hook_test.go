@@ -89,7 +89,9 @@ func TestSignalGoesOnlyToAProcessFromBeforeTheChangeAndThePIDFile(t *testing.T) 
 	}
 
 	must(t, os.Chtimes(h.PIDFile, time.Time{}, time.Now().Add(-time.Hour)))
-	for _, c := range []change{before, changeNow()} {
+	unset := changeNow() // the clock was set only after the command had started, but before the file was written
+	unset.bootedAt = time.Unix(0, 0)
+	for _, c := range []change{before, changeNow(), unset} {
 		if err := h.sendSignal(c); !h.findsNobody(err) {
 			t.Errorf("got %v for a process that is younger than the PID file, want it to be a stranger", err)
 		}
@@ -99,7 +101,7 @@ func TestSignalGoesOnlyToAProcessFromBeforeTheChangeAndThePIDFile(t *testing.T) 
 	}
 
 	jumped := changeNow() // the clock has jumped ahead by an hour since the program wrote its PID file
-	jumped.bootedAt = jumped.bootedAt.Add(-time.Hour)
+	jumped.bootedAt = newReloader(nil, nil, nil, 0).last.bootedAt.Add(-time.Hour)
 	must(t, h.sendSignal(jumped))
 	eventually(t, "the signal arrives", func() bool { return reloads() == 1 })
 }

@@ -19,8 +19,8 @@ import (
 // change says when the files changed.
 type change struct {
 	uptime time.Duration
-	// bootedAt is the machine's boot by the wall clock, as that was set at the first change. If the clock has jumped
-	// ahead since, as after the pause of a virtual machine, every process seems younger than its PID file.
+	// bootedAt is the machine's boot by the wall clock, as that was set when this command started. If the clock has
+	// jumped ahead since, as after the pause of a virtual machine, every process seems younger than its PID file.
 	bootedAt time.Time
 }
 
@@ -54,8 +54,10 @@ func (c change) couldHaveWritten(started time.Duration, written time.Time) bool 
 	if written.Nanosecond() == 0 {     // and some keep only whole or even seconds
 		precision = 2 * time.Second
 	}
-	latestBoot := written.Add(precision - started)
-	return c.bootedAt.Before(latestBoot) || bootTime().Before(latestBoot)
+	// The earlier clock cannot have dated a file that would still be in its future. Without that limit, every stranger
+	// would pass on a machine that has booted in 1970.
+	byEarlierClock, byCurrentClock := written.Sub(c.bootedAt), written.Sub(bootTime())
+	return byCurrentClock > started-precision || (byEarlierClock > started-precision && byEarlierClock <= uptime())
 }
 
 // runsAs reports whether uid is the real user of a process, and so could signal it without our help.

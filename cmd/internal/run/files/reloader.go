@@ -28,15 +28,15 @@ type reloader struct {
 }
 
 func newReloader(hooks []Hook, program *child, log *slog.Logger, minRetry time.Duration) *reloader {
-	return &reloader{hooks: hooks, child: program, log: log, minRetry: minRetry, wake: retry.NewSignal()}
+	return &reloader{
+		hooks: hooks, child: program, log: log, minRetry: minRetry, wake: retry.NewSignal(),
+		last: change{bootedAt: bootTime()},
+	}
 }
 
 // changed makes all reloads due, for files that have changed so long ago. It never blocks.
 func (r *reloader) changed(ago time.Duration) {
 	r.mu.Lock()
-	if r.changes == 0 {
-		r.last.bootedAt = bootTime()
-	}
 	r.changes++
 	r.last.uptime = uptime() - ago
 	r.mu.Unlock()
