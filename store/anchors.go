@@ -50,7 +50,8 @@ const (
 	maxLossText = 2048
 )
 
-// keepPastRoots stores the certificates of the authorities that a command has removed.
+// keepPastRoots stores the certificates of the authorities that a command has removed. A root that was only prepared
+// has signed nothing, so it gets neither flag. It is kept because it was in the bundle, and may have been copied.
 func (a *applier) keepPastRoots(before, after *trust) error {
 	if a.level < level5 {
 		return nil
@@ -59,7 +60,12 @@ func (a *applier) keepPastRoots(before, after *trust) error {
 		if _, err := after.authority(r.Kind, r.ID); err == nil {
 			continue
 		}
-		for _, c := range anchor.CertificatesOf(r) {
+		past := anchor.CertificatesOf(r)
+		isOwnRoot := r.Kind == identity.AuthorityX509 && len(r.Cert) > 0 && len(r.Roots) == 0
+		if isOwnRoot && r.State == identity.AuthorityPrepared && a.level >= level11 {
+			past = append(past, anchor.Certificate{DER: r.Cert})
+		}
+		for _, c := range past {
 			old, err := pastRootTable.get(a.state, pastRootTable.key(&c))
 			if err != nil {
 				return err

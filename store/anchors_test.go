@@ -5,6 +5,7 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"os"
+	"reflect"
 	"testing"
 	"time"
 
@@ -69,5 +70,25 @@ func TestNoAuditLogEndsAtLevel9(t *testing.T) {
 	}
 	if logs := must[[]anchor.Log](t)(s.AuditLogs()); len(logs) != 0 {
 		t.Errorf("the logs are %+v, want none, as in release 0.10.0", logs)
+	}
+}
+
+func TestDiscardedRootIsKeptFromLevel11(t *testing.T) {
+	for _, level := range []uint32{level10, level11} {
+		s, w, _ := newStoreAt(t, level)
+		ctx, x := t.Context(), identity.AuthorityX509
+		active := must[identity.Authority](t)(w.CreateAuthority(ctx, authority(x, "one")))
+		discarded := must[identity.Authority](t)(w.PrepareAuthority(ctx, now, prepared(x, "two")))
+		if err := w.DropAuthority(ctx, now, x, "two"); err != nil {
+			t.Fatal(err)
+		}
+
+		want := []anchor.Certificate{{DER: discarded.Cert}, {DER: active.Cert, Root: true}}
+		if level == level10 {
+			want = want[1:]
+		}
+		if got := must[[]anchor.Certificate](t)(s.RootHistory()); !reflect.DeepEqual(got, want) {
+			t.Errorf("at level %d the history is %v, want %v", level, got, want)
+		}
 	}
 }

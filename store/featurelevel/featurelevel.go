@@ -58,6 +58,8 @@ func FixesAbove(level uint32) (waiting []string) {
 	}{
 		{UnknownNames, "agents keep serving while their machine's user directory is down"},
 		{DatabaseIdentity, "members check the SPIFFE ID of a database's server"},
+		{DatabaseIdentity, "a PostgreSQL database that is added from then on gets no password in clear text"},
+		{DatabaseIdentity, "a database that follows our roots no longer holds up a rotation until its deadline"},
 	} {
 		if fix.level > level {
 			waiting = append(waiting, fix.text)

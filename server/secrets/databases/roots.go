@@ -31,6 +31,9 @@ import (
 //
 // A running program gets the new certificates without a new login: see updateCA.
 
+const finishUpgrade = "Once all members are upgraded, and you are sure that you will not roll back, run: " +
+	"`countersign cluster finish-upgrade`"
+
 // trust is what a database's CA file stands for.
 type trust struct {
 	ca      string // PEM, for members and programs
@@ -59,7 +62,7 @@ func (s *Service) currentRoots() (*knownRoots, error) {
 
 	all := slices.Clone(bundle.X509) // the history lacks a prepared root
 	for _, c := range history {
-		if c.Root {
+		if discarded := !c.Root && !c.Compromised; c.Root || discarded {
 			all = append(all, c.DER)
 		}
 	}
@@ -226,7 +229,8 @@ func (s *Service) RootCopies(fresh *identity.Authority) (all []rollout.Copy) {
 // describeLag says which programs of a database that follows our roots lack the root of fresh.
 func (s *Service) describeLag(one *rollout.Copy, c *settings, fresh *identity.Authority) {
 	if c.trust.sequence == 0 {
-		one.Lag = "members of release 0.11.0 would keep the old root. Finish the upgrade"
+		one.Lag = "a member of release 0.11.0 would keep the old root, and the cluster can still go back to that " +
+			"release. " + finishUpgrade
 		one.Stuck = true
 		return
 	}

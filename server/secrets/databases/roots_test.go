@@ -85,10 +85,12 @@ func TestOnlyOurRootsAreFollowed(t *testing.T) {
 		second := w.prepareRoot()
 		w.finishRotation(first, second)
 		w.must(w.state.DropAuthority(t.Context(), first.NotAfter, first.Kind, first.ID))
+		discarded := w.prepareRoot()
+		w.must(w.state.DropAuthority(t.Context(), w.now(), discarded.Kind, discarded.ID))
 
 		for _, c := range []struct{ name, file, want string }{
 			{"a root that is long gone", pemOf(stranger, first), pemOf(second, stranger)},
-			{"the current root", pemOf(second), pemOf(second)},
+			{"the current root and a discarded one", pemOf(second, discarded), pemOf(second)},
 			{"no root of ours", pemOf(stranger), pemOf(stranger)},
 		} {
 			w.storeAsEarlier(c.file)
@@ -167,6 +169,28 @@ func TestMovedLoginKeepsItsCA(t *testing.T) {
 		w.replaceShop("b:1", func(d *adminv1.Database) { d.Ca = third })
 		if got := w.reread(id, second, true); got != "" {
 			t.Errorf("a login for the old address gets %q, want no change", got)
+		}
+	})
+}
+
+type atLevel10 struct{ State }
+
+func (atLevel10) Level() uint32 { return 10 }
+
+func TestChecksOfTheServerAreRefusedBelowTheirLevel(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.cfg.State = atLevel10{w.cfg.State}
+		for flag, edit := range map[string]func(*adminv1.AddDatabaseRequest){
+			"--server-id": func(r *adminv1.AddDatabaseRequest) { r.Database.ServerId = dbID },
+			"--allow-cleartext-password=false": func(r *adminv1.AddDatabaseRequest) {
+				r.Database.AllowCleartextPassword = new(false)
+			},
+		} {
+			w.refused(w.add("new", "b:1", edit), identity.ErrPrecondition, flag+" needs feature level 11")
+		}
+		w.must(w.add("new", "b:1", nil))
+		if !w.describe("new").GetAllowCleartextPassword() {
+			t.Error("the record forbids clear text, want it to be one that 0.11.0 would store")
 		}
 	})
 }
