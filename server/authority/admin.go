@@ -375,6 +375,15 @@ const rollbackReason = "rolled back by "
 
 func isRollback(r *identity.Rotation) bool { return strings.HasPrefix(r.Why, rollbackReason) }
 
+// reasonInstead returns the reason of r when why replaces its present one. A rollback stays recognizable.
+func reasonInstead(r *identity.Rotation, why string) string {
+	if !isRollback(r) {
+		return why
+	}
+	rollback, _, _ := strings.Cut(r.Why, "; ")
+	return rollback + "; " + why
+}
+
 // Rollback undoes a rotation. Before activation it drops the new authority. After activation the old authority signs
 // again, and the new one is revoked like any retired authority.
 func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*adminv1.Rotation, error) {

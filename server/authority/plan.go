@@ -137,7 +137,7 @@ func (s *situation) nextRotation(active, prepared *identity.Authority) (r identi
 		case r.Compromised && !postpones(urgentAckDeadline, r.AckDeadline) && !postpones(use, r.UseDeadline):
 			return r, false
 		}
-		r.Why = theft.reason()
+		r.Why = reasonInstead(&r, theft.reason())
 		return asEmergency(r, use), true
 
 	case taint.hurried || slices.Contains(s.lost, active.ID):

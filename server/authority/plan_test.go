@@ -176,3 +176,21 @@ func TestWaitingRotationKeepsNoStolenRoot(t *testing.T) {
 		t.Errorf("the rotation is %+v, want it to wait with authority %s", r, chosen)
 	}
 }
+
+func TestRollbackStaysOneAfterATaintAbove(t *testing.T) {
+	s := newSite(t)
+	s.up.Rotate(t)
+	rejected := s.renewNow()
+	last, _ := s.srv.rotation(x509Kind)
+	_, err := s.srv.putRotation(t.Context(), identity.Rotation{
+		Kind: x509Kind, Old: rejected, New: s.Active(x509Kind).ID, Phase: identity.RotationRevoke,
+		Why: rollbackReason + "ann", StartedAt: s.Now, PhaseAt: s.Now,
+	}, last.Revision)
+	s.State.Must(err)
+
+	s.retire(true)
+	s.loop.step(t.Context())
+	if r, _ := s.srv.rotation(x509Kind); !r.Compromised || !isRollback(&r) {
+		t.Errorf("the rotation is %+v, want a rollback that has become an emergency", r)
+	}
+}

@@ -60,12 +60,8 @@ func (s *Service) rotationToRevoke(ctx context.Context, a *identity.Authority, w
 	last, ok := s.rotation(a.Kind)
 	running := ok && !last.Ended()
 	if running && (last.Taint || last.Phase == identity.RotationRevoke) {
-		switch {
-		case last.Compromised:
-		case isRollback(&last): // it must stay one
-			last.Why += "; " + why
-		default:
-			last.Why = why + s.reusedKeyNote(a.Kind)
+		if !last.Compromised {
+			last.Why = reasonInstead(&last, why+s.reusedKeyNote(a.Kind))
 		}
 		return s.dated(ctx, asEmergency(last, use)), nil
 	}
