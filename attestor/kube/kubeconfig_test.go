@@ -5,6 +5,7 @@ import (
 	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/x509"
+	"encoding/base64"
 	"encoding/pem"
 	"fmt"
 	"math/big"
@@ -70,6 +71,26 @@ func TestKubeconfigInEveryForm(t *testing.T) {
 			t.Fatalf("%s: %v", form, err)
 		}
 		res.Body.Close()
+	}
+}
+
+func TestRootsOfAKubeconfig(t *testing.T) {
+	root, _ := clientPair(t, time.Hour)
+	byFile := kubeconfigText("https://api.test", "token: t")
+	inline := strings.Replace(byFile, "certificate-authority: ca.pem",
+		"certificate-authority-data: "+base64.StdEncoding.EncodeToString([]byte(root)), 1)
+	for name, c := range map[string]struct {
+		files map[string]string
+		want  string
+	}{
+		"a file beside it": {map[string]string{"config": byFile, "ca.pem": root}, root},
+		"inline":           {map[string]string{"config": inline}, root},
+		"a missing file":   {map[string]string{"config": byFile}, ""},
+		"no kubeconfig":    {nil, ""},
+	} {
+		if got := RootsOf(saveKubeconfig(t, c.files)); string(got) != c.want {
+			t.Errorf("%s: got %q, want %q", name, got, c.want)
+		}
 	}
 }
 
