@@ -40,7 +40,8 @@ func TestTwoMachines(t *testing.T) {
 	f.checkTimers("ca-1")
 	f.fails("web-1", "curl -fsS 127.0.0.1:9000/ready", "curl: (5")
 	f.prints("web-1", "countersign init agent --ensure --start -o json", `"changed": false`)
-	f.fails("web-1", "countersign init first --trust-domain example.org --dir other --start", "no systemd service")
+	f.fails("web-1", "countersign init first --trust-domain example.org --no-backups --dir other --start",
+		"no systemd service")
 	f.run("web-1", "test ! -e other")
 
 	// The playbook reads the flags of a running proxy in this way.
