@@ -23,7 +23,7 @@ import (
 // a grant. So wherever the command fails or is interrupted, the member waits and creates no CA.
 
 // withdrawGrants cancels what an earlier "init first" or "server allow-new-ca" has allowed. Whoever tries a restore has
-// had a CA, so this comes before every check that could fail.
+// had a CA, so this happens even if the command is rejected.
 func (a *Answers) withdrawGrants() error {
 	err := firststart.CancelForRestore(a.dataDir(), time.Now())
 	if c, invalid := config.LoadServer(a.service().file); invalid == nil && a.edited() {

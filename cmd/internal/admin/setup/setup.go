@@ -116,17 +116,15 @@ func (a *Answers) complete(ctx context.Context, q *questions, stdin io.Reader) (
 		return err
 	}
 	a.Role = strings.ToLower(a.Role)
-	if a.Role == RoleRestore {
-		if err := a.withdrawGrants(); err != nil {
-			return err
-		}
-	}
-	if err := a.checkFlags(); err != nil {
-		return err
-	}
 
 	// Nobody should answer questions in vain.
-	if err := a.readShared(); err != nil {
+	if err = a.checkFlags(); err == nil {
+		err = a.readShared() // which may name the data directory
+	}
+	if a.Role == RoleRestore {
+		err = cmp.Or(a.withdrawGrants(), err)
+	}
+	if err != nil {
 		return err
 	}
 	if err := a.inspect(ctx); err != nil {
