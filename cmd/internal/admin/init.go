@@ -37,9 +37,9 @@ That grant is kept in the data directory, so mount its disk before you run init.
 "init restore" takes the flags of "init first", and chooses a backup as "backup restore" does. Even if it fails, the
 member creates no CA. No member of the lost cluster may be running, or start later with its old data.
 
-A new member saves a backup every 6 hours into /var/lib/countersign-backup, unless it joins a cluster that has no backup
-key. Settings that --shared-file has are left to that file. For a member with scheduled backups, --start also enables
-the timers for "check" and "backup rehearse".
+A new member saves a backup every 6 hours into /var/lib/countersign-backup, unless it joins and neither the cluster nor
+--shared-file has a backup key. Settings that the shared file has are left to it. For a member with scheduled backups,
+--start also enables the timers for "check" and "backup rehearse".
 
 With --ensure, a script can repeat the command. A machine that has joined or was restored needs no token or key and is
 left alone, and one that has never joined gets the new token. Flags that contradict the existing file are an error. In

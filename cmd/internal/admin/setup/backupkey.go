@@ -191,12 +191,13 @@ func (a *Answers) planKeyFile() error {
 
 	installed, err := a.inspectKeyFile("backup.key", path)
 	defer clear(installed.key)
+	named := a.found.configured || slices.Contains(a.sharedKeys, "backup.key") // by the admin, and not by init
 	switch {
 	case err != nil:
 		return err
-	case p.given == nil && installed.found != nil && a.found.configured:
+	case p.given == nil && installed.found != nil && named && (a.found.configured || a.Role == RoleJoin):
 		return nil
-	case p.given == nil && (a.found.configured || a.isFirst() || slices.Contains(a.sharedKeys, "backup.key")):
+	case p.given == nil && named:
 		return fmt.Errorf("%w: this member requires --backup-key-file, because the setting backup.key names the "+
 			"file %s. Give your copy of that key, or remove the setting (%s)", identity.ErrInvalid, path, backupKeyPage)
 	case p.given == nil:

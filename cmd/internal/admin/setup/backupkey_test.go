@@ -249,3 +249,16 @@ func TestInitDoesNotGiveARunningClusterAKey(t *testing.T) {
 	s.put("data/member.json", "")
 	s.fails("gives one only to a new cluster", backupKeyPage)
 }
+
+func TestJoinWithASharedBackupKeyGetsTheSchedule(t *testing.T) {
+	s := newSite(t)
+	s.Role, s.Production, s.BackupKeyFile = RoleJoin, false, ""
+	s.share("backup: {key: 'file:ROOT/etc/shared.key'}")
+	s.fails("requires --backup-key-file", "shared.key")
+
+	s.put("etc/shared.key", someKey)
+	s.succeeds()
+	if got := s.config().Backup.Dir; got != packageBackupDir {
+		t.Errorf("backup.dir is %q, want %q", got, packageBackupDir)
+	}
+}

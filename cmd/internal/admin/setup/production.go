@@ -132,7 +132,7 @@ func (a *Answers) checkConverted(c *config.Server) error {
 }
 
 // chooseBackups decides whether a new member gets a schedule. A first member does, unless the user declines. One that
-// joins does if it will get the key from the cluster.
+// joins does if there is a backup key, in the cluster or in the shared file.
 func (a *Answers) chooseBackups(ctx context.Context, q *questions, clusterHasKey bool) error {
 	hasOwnKey := a.production.settings.backupKey != ""
 	if q != nil && a.Role == RoleFirst && a.BackupKeyFile == "" && !a.NoBackups && !a.Production && !hasOwnKey {
@@ -146,7 +146,7 @@ func (a *Answers) chooseBackups(ctx context.Context, q *questions, clusterHasKey
 		}
 	}
 
-	if a.isFirst() || (clusterHasKey && !hasOwnKey) {
+	if a.isFirst() || clusterHasKey || hasOwnKey {
 		a.Production = !a.NoBackups
 	}
 	return nil
@@ -158,7 +158,8 @@ func (a *Answers) hasSchedule() bool { return a.production.settings.backupDir !=
 func (a *Answers) checkNewSettings() error {
 	if gaps := a.production.settings.gaps(a.dataDir()); gaps != "" {
 		return fmt.Errorf("%w: a member with backups cannot use these settings (%s). Nothing was changed. Correct the "+
-			"shared file, or choose a --dir outside the data directory", identity.ErrInvalid, gaps)
+			"shared file, choose a --dir outside the data directory, or add --no-backups",
+			identity.ErrInvalid, gaps)
 	}
 	return nil
 }
