@@ -20,6 +20,13 @@ import (
 // From then on, check warns of a hold.
 const rollbackTime = 7 * 24 * time.Hour
 
+const (
+	// lateRise is how long after its time the level may stay before check warns.
+	lateRise = time.Hour
+	// longUpgrade is how long new members and lost files may put off that time before check warns.
+	longUpgrade = 30 * 24 * time.Hour
+)
+
 // levelSurvey is what the members say about the cluster's level.
 type levelSurvey struct {
 	lowest, highest uint32    // of the levels that the answering members know
@@ -27,6 +34,7 @@ type levelSurvey struct {
 	silent          []string  // the members whose level is unknown
 	holders         []string  // the members with cluster.hold_level
 	upgradedAt      time.Time // of the member that was upgraded last
+	beganAt         time.Time // when the first of today's members was upgraded
 	quorum          bool      // a majority of the voters has answered
 }
 
@@ -86,6 +94,9 @@ func (s *Service) surveyLevels(all []peers.MemberHealth) levelSurvey {
 		}
 		if info.UpgradedAt.After(v.upgradedAt) {
 			v.upgradedAt = info.UpgradedAt
+		}
+		if !info.UpgradedAt.IsZero() && (v.beganAt.IsZero() || info.UpgradedAt.Before(v.beganAt)) {
+			v.beganAt = info.UpgradedAt
 		}
 	}
 	return v
@@ -186,6 +197,15 @@ func (s *Service) examineLevel(x *checks.Report) {
 		if x.Now.Sub(v.upgradedAt) >= rollbackTime {
 			severity = checks.Warning
 		}
+	case x.Now.Sub(v.risesAt(have)) >= lateRise:
+		problem += ". The level should have risen at " + v.risesAt(have).UTC().Format(time.RFC3339) +
+			", but it rises by itself only while the members trust their clocks"
+		severity, remedy = checks.Warning, "see what \"countersign status\" says about the clock, or, "+finish
+	case v.risesAt(have).Sub(v.beganAt) >= longUpgrade:
+		problem += ". The upgrade began on " + v.beganAt.UTC().Format(time.DateOnly) + ", but each member that " +
+			"joins or changes its release puts off the level's rise, now until " +
+			v.risesAt(have).UTC().Format(time.RFC3339)
+		severity, remedy = checks.Warning, finish
 	default:
 		problem += ". The level rises by itself at " + v.risesAt(have).UTC().Format(time.RFC3339) +
 			", which rules out a rollback"

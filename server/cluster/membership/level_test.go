@@ -193,15 +193,19 @@ func TestCheckRemindsOfAHold(t *testing.T) {
 
 func TestCheckSaysWhyTheLevelWaits(t *testing.T) {
 	at := time.Date(2027, 1, 2, 0, 0, 0, 0, time.UTC)
+	upgradedAt := func(at time.Time) *peers.MemberInfo { return &peers.MemberInfo{Level: newLevel, UpgradedAt: at} }
 	for name, c := range map[string]struct {
 		m2             *peers.MemberInfo
 		severity, says string
 	}{
-		"on schedule":  {&peers.MemberInfo{Level: newLevel, UpgradedAt: at}, checks.Notice, "2027-01-09T00:00:00Z"},
+		"on schedule":  {upgradedAt(at), checks.Notice, "2027-01-09T00:00:00Z"},
 		"not upgraded": {&peers.MemberInfo{Level: levelBefore}, checks.Warning, "upgrade the members"},
 		"silent":       {nil, checks.Warning, "start or remove m2"},
+		"just due":     {upgradedAt(at.Add(-rollbackTime - time.Minute)), checks.Notice, "rises by itself at"},
+		"overdue":      {upgradedAt(at.AddDate(0, 0, -8)), checks.Warning, "should have risen at 2027-01-01"},
+		"put off":      {upgradedAt(at.AddDate(0, 0, 20)), checks.Warning, "began on 2026-12-23"},
 	} {
-		r, all := upgrading(t, levelBefore, c.m2)
+		r, all := upgrading(t, levelBefore, c.m2, upgradedAt(at.AddDate(0, 0, -10)))
 		x := &checks.Report{Now: at, Healths: all, Infos: peers.InfosOf(all)}
 		r.srv.examineLevel(x)
 		if len(x.Findings) != 1 || x.Findings[0].Severity != c.severity {
