@@ -128,7 +128,8 @@ func TestReplacementRemovesOnlyADeadMember(t *testing.T) {
 	servertest.WantCode(t, err, codes.FailedPrecondition, "still answers")
 	_, err = w.Admin(t).CreateToken(t.Context(), &tokenRequest{Replace: "m3"})
 	servertest.WantCode(t, err, codes.InvalidArgument, "Add --server or --agent")
-	w.JoinToken(t, &tokenRequest{Replace: "gone", Purpose: identity.JoinServer})
+	_, err = w.Admin(t).CreateToken(t.Context(), &tokenRequest{Replace: "ca3", Purpose: identity.JoinServer})
+	servertest.WantCode(t, err, codes.NotFound, "no answer from m3")
 	if len(removed) != 0 {
 		t.Fatalf("%s was removed, want nobody so far", <-removed)
 	}

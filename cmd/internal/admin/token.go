@@ -45,7 +45,7 @@ cluster or a guarded ID.
 ID of an agent. Add --server or --agent if a member and an agent share the name, and in scripts.
 
 A member is removed from the cluster at once, and the command fails if that member still answers. With --server, it is
-no error if the member was already removed.
+no error if the member was already removed and all others answer.
 
 An agent is evicted when the token is used, and the command fails if that agent is banned or blocked. The token gets the
 agent's name, labels and Kubernetes node, unless you give others. If you give one label, give all of them.`,

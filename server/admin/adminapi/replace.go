@@ -57,6 +57,7 @@ func (s *Service) resolveReplacement(ctx context.Context,
 		old, err = s.replaceMember(ctx, req, members[0])
 	case req.Purpose == identity.JoinServer: // the command is repeated, or the leader has removed the dead member
 		req.Name = cmp.Or(req.Name, identity.AgentName(req.Replace))
+		err = s.checkNoneIsDead(ctx, req.Replace)
 		old.notes = []string{fmt.Sprintf("no member has the name or address %.200q, so none was removed", req.Replace)}
 	default:
 		err = fmt.Errorf("%w: no agent has the name that --replace gives. For a member that was already removed, "+
@@ -64,6 +65,27 @@ func (s *Service) resolveReplacement(ctx context.Context,
 			"token create --agent --name NAME --label KEY=VALUE`", identity.ErrNotFound)
 	}
 	return req, old, err
+}
+
+// checkNoneIsDead tells a member that was already removed from a misspelt name, which would leave the dead member in
+// the cluster beside its successor.
+func (s *Service) checkNoneIsDead(ctx context.Context, name string) error {
+	all, err := s.cfg.Cluster.Health(ctx)
+	if err != nil {
+		return fmt.Errorf("getting the members' status: %w", err)
+	}
+	var dead []string
+	for _, h := range all {
+		if !h.Reachable {
+			dead = append(dead, h.ID)
+		}
+	}
+	if len(dead) == 0 {
+		return nil
+	}
+	return fmt.Errorf("%w: no member has the name or address %.200q, but there is no answer from %s. Correct the "+
+		"name. If that member was already removed, use --name instead of --replace",
+		identity.ErrNotFound, name, effects.Some(dead))
 }
 
 // membersNamed also goes by addresses, because a member's name is often a host name that its admin never typed.
