@@ -172,6 +172,7 @@ func (f *fleet) checkBan(join, replaceToken string) {
 	f.fails("web-1", "countersign init agent --ensure --start --wait 2s", "--name web-1 --label role=web")
 	f.run("web-1", "cmp spent /etc/countersign/agent.token")
 
-	f.run("ca-1", replaceToken+" --start")
+	f.run("ca-1", replaceToken)
+	f.run("web-1", "countersign init agent --ensure --start")
 	f.await("web-1", callAPI)
 }
