@@ -78,10 +78,11 @@ func usesPostQuantum(der []byte) bool {
 
 // crossCertificate is an earlier root's certificate for the key of its successor.
 type crossCertificate struct {
-	der    []byte
-	stop   []byte    // nil: it is the last, or from before level 5
-	signer string    // the ID of the earlier root
-	end    time.Time // its own expiry, or that of the earlier root if that is known and sooner
+	der         []byte
+	stop        []byte    // nil: it is the last, or from before level 5
+	signer      string    // the ID of the earlier root
+	postQuantum bool      // its key or its signature is ML-DSA
+	end         time.Time // its own expiry, or that of the earlier root if that is known and sooner
 }
 
 // parseCross reads a record's Vouched field. It leaves out the first root's own certificate, which only pins need.
@@ -98,7 +99,9 @@ func parseCross(vouched [][]byte) (out []crossCertificate) {
 		if isStop(der) {
 			stop = der
 		} else if !bytes.Equal(cert.RawIssuer, cert.RawSubject) {
-			out = append(out, crossCertificate{der, stop, hex.EncodeToString(cert.AuthorityKeyId), cert.NotAfter})
+			out = append(out, crossCertificate{
+				der, stop, hex.EncodeToString(cert.AuthorityKeyId), identity.UsesPostQuantum(cert), cert.NotAfter,
+			})
 			stop = nil
 		}
 	}
@@ -107,9 +110,11 @@ func parseCross(vouched [][]byte) (out []crossCertificate) {
 
 // liveCross returns the cross-certificates, newest first, up to the first root that is tainted or has expired. Nobody
 // should go on trusting the one, and some verifiers refuse a chain that leads to the other even if a shorter one holds.
+// Under a classical root they also end before ML-DSA, because some programs cannot even load a chain that has it.
 func (u *authority) liveCross(now time.Time, tainted map[string]bool) []crossCertificate {
+	classical := !identity.UsesPostQuantum(u.cert)
 	for i, c := range u.cross {
-		if tainted[c.signer] || !now.Before(c.end) {
+		if tainted[c.signer] || !now.Before(c.end) || (classical && c.postQuantum) {
 			return u.cross[:i]
 		}
 	}
@@ -139,14 +144,17 @@ func (u *authority) visitorChain(now time.Time, tainted map[string]bool) [][]byt
 // maxServerChain is the longest chain that a Java client accepts from a server.
 const maxServerChain = 10
 
+// maxMemberChainBytes leaves room below 32 KiB for the framing of a handshake message, or for a checkpoint's signature.
+const maxMemberChainBytes = 32<<10 - 128
+
 // pinChain returns what follows the intermediates in a member's chain: the root, and every certificate that a pin may
 // name, expired or not. The root goes last for OpenSSL, unless it must serve GnuTLS as a stop.
 //
 // A downstream cluster's own authority takes one place in the chain. Its members make room by leaving out the oldest
-// stop, which no pin needs.
-func (u *authority) pinChain() [][]byte {
+// stop, which no pin needs. With ML-DSA they also leave out what does not fit after the used bytes of the chain.
+func (u *authority) pinChain(used int) [][]byte {
 	const others = 3 // the leaf, its issuer and the root
-	vouched := slices.Clone(u.record.Vouched)
+	vouched := firstBytes(slices.Clone(u.record.Vouched), maxMemberChainBytes-used-len(u.root.Raw))
 	for i := len(vouched) - 1; i > 0 && others+len(u.intermediates)+len(vouched) > maxServerChain; i-- {
 		if isStop(vouched[i]) {
 			vouched = slices.Delete(vouched, i, i+1)

@@ -10,6 +10,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"countersign.io/countersign/ca/nameconstraint"
@@ -160,8 +161,9 @@ func (c *CA) makeOwn(now time.Time, is *issuer, key *ecdsa.PrivateKey) (*tls.Cer
 		return nil, errors.New("the signed certificate differs from the certificate that was prepared for signing. " +
 			"This is a bug in Countersign")
 	}
+	chain := is.chain(der)
 	return &tls.Certificate{
-		Certificate: append(is.chain(der), is.authority.pinChain()...),
+		Certificate: append(chain, is.authority.pinChain(len(slices.Concat(chain...)))...),
 		PrivateKey:  key,
 		Leaf:        leaf,
 	}, nil

@@ -57,5 +57,20 @@ func Vouch(old *identity.Authority, signer crypto.Signer, next *identity.Authori
 			out = append(out, before[i])
 		}
 	}
-	return out, nil
+	return firstBytes(out, identity.MaxVouchedBytes), nil
+}
+
+// firstBytes returns as many of the first certificates as fit into limit, without a stop at the end.
+func firstBytes(chain [][]byte, limit int) [][]byte {
+	for i, der := range chain {
+		limit -= len(der)
+		if limit >= 0 {
+			continue
+		}
+		if i > 0 && isStop(chain[i-1]) {
+			i--
+		}
+		return chain[:i]
+	}
+	return chain
 }

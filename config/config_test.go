@@ -136,8 +136,12 @@ func TestServerFaults(t *testing.T) {
 		"bad port":              {goodServer + "listen: 1.2.3.4:99999\n", []string{"invalid port"}},
 		"no port":               {goodServer + "listen: 1.2.3.4\n", []string{"expected host:port"}},
 		"unspecified advertise": {goodServer + "advertise: 0.0.0.0:1\n", []string{"advertise", "wildcard"}},
-		"jwt algorithm":         {goodServer + "ca: {jwt_algorithm: none}\n", []string{"ES256 or RS256"}},
-		"ttl beyond a day":      {goodServer + "x509_ttl: 25h\n", []string{"x509_ttl is 25h"}},
+		"jwt algorithm":         {goodServer + "ca: {jwt_algorithm: none}\n", []string{"ML-DSA-65 or RS256"}},
+		"algorithm":             {goodServer + "ca: {algorithm: rsa-2048}\n", []string{"ec-p384 or ml-dsa-65"}},
+		"external ML-DSA": {
+			goodServer + "ca: {algorithm: ml-dsa-65, key: 'awskms:key-id=k'}\n", []string{"ca.key"},
+		},
+		"ttl beyond a day": {goodServer + "x509_ttl: 25h\n", []string{"x509_ttl is 25h"}},
 		"log": {
 			goodServer + "log: {level: loud, format: xml}\n", []string{"log.level", "log.format"},
 		},

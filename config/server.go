@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"os"
 	"path"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -91,8 +92,11 @@ const (
 
 // CA sets how authorities are made. A change applies from the next rotation on.
 type CA struct {
-	TTL          time.Duration `yaml:"ttl"`           // lifetime of the authorities that the cluster makes for itself
-	JWTAlgorithm string        `yaml:"jwt_algorithm"` // ES256, or RS256, which Azure needs
+	TTL time.Duration `yaml:"ttl"` // lifetime of the authorities that the cluster makes for itself
+	// ec-p256, ec-p384 or ml-dsa-65, for a new CA's X.509 authority. Later, bundle rotate --algorithm changes it
+	Algorithm string `yaml:"algorithm"`
+	// ES256, ES384 or ML-DSA-65, for a new CA's JWT authority; or RS256, which Azure needs, also for all later ones
+	JWTAlgorithm string `yaml:"jwt_algorithm"`
 	// URI of the x509 authority's key in a KMS or HSM that every member can use, such as pkcs11:..., named on every
 	// member; empty: the cluster makes one and keeps it sealed
 	Key string `yaml:"key"`
@@ -106,6 +110,16 @@ type CA struct {
 	// verifiers refuse all SVIDs then (docs/operate/upstream-ca.md). It must be the same on every member
 	NameConstraint bool     `yaml:"name_constraint"`
 	Upstream       Upstream `yaml:"upstream"`
+}
+
+// JWTKeyType returns the type of key that JWTAlgorithm stands for, or "" if that is invalid.
+func (c *CA) JWTKeyType() identity.Algorithm {
+	for _, alg := range append(identity.AuthorityAlgorithms(), identity.RSA2048) {
+		if alg.JWT() == c.JWTAlgorithm {
+			return alg
+		}
+	}
+	return ""
 }
 
 // Seal configures the key that wraps the member's keyring on disk.
@@ -228,6 +242,7 @@ func (c *Server) complete() {
 	defDuration(&c.JWTTTL, identity.DefaultJWTTL)
 	defDuration(&c.MaxStaleness, c.X509TTL)
 	defDuration(&c.CA.TTL, 365*24*time.Hour)
+	def(&c.CA.Algorithm, string(identity.P256))
 	def(&c.CA.JWTAlgorithm, "ES256")
 	def(&c.CA.Rotation, RotationAuto)
 	defDuration(&c.CA.Settle, 5*time.Second)
@@ -289,8 +304,13 @@ func (c *Server) check() *faults {
 	f.ttl("max_staleness", c.MaxStaleness, time.Second, 7*24*time.Hour)
 	f.ttl("ca.settle", c.CA.Settle, 5*time.Second, 10*time.Minute)
 	f.ttl("ca.ttl", c.CA.TTL, time.Hour, 10*365*24*time.Hour)
-	if c.CA.JWTAlgorithm != "ES256" && c.CA.JWTAlgorithm != "RS256" {
-		f.value("ca.jwt_algorithm %q: expected ES256 or RS256", c.CA.JWTAlgorithm)
+	if alg := identity.Algorithm(c.CA.Algorithm); !slices.Contains(identity.AuthorityAlgorithms(), alg) {
+		f.value("ca.algorithm %q: expected ec-p256, ec-p384 or ml-dsa-65", c.CA.Algorithm)
+	} else if alg.PostQuantum() && c.CA.Key != "" {
+		f.add("ca.algorithm is %s, but a key in a KMS or HSM (ca.key) must be ec-p256 or ec-p384", alg)
+	}
+	if c.CA.JWTKeyType() == "" {
+		f.value("ca.jwt_algorithm %q: expected ES256, ES384, ML-DSA-65 or RS256", c.CA.JWTAlgorithm)
 	}
 	c.CA.Upstream.validate(&f, c.CA.Key)
 	c.Admin.validate(&f, c.TrustDomain)

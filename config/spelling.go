@@ -36,7 +36,9 @@ func spell(path, s string) string {
 			return level
 		}
 	case "ca.jwt_algorithm":
-		return choose("ES256", "RS256")
+		return choose("ES256", "ES384", "ML-DSA-65", "RS256")
+	case "ca.algorithm":
+		return choose("ec-p256", "ec-p384", "ml-dsa-65")
 	case "attest.cloud.platform":
 		return choose("aws", "gcp", "azure")
 	case "key_type":

@@ -24,8 +24,9 @@ import (
 
 // choices are the settings of server.yaml and agent.yaml that have few values; empty is the default.
 var choices = map[string][]string{
-	"ca.jwt_algorithm": {"ES256", "RS256"}, "ca.rotation": {"auto", "manual"},
-	"log.level": {"debug", "info", "warn", "error"}, "log.format": {"text", "json"},
+	"ca.algorithm": {"ec-p256", "ec-p384", "ml-dsa-65"}, "ca.jwt_algorithm": {"ES256", "ES384", "ML-DSA-65", "RS256"},
+	"ca.rotation": {"auto", "manual"},
+	"log.level":   {"debug", "info", "warn", "error"}, "log.format": {"text", "json"},
 	"key_type": {"ec-p256", "ec-p384", "ed25519", "rsa-2048"},
 }
 

@@ -41,12 +41,18 @@ type Rotation struct {
 	// Compromised forbids cross-signing: a pin of the old authority, or of an earlier one, must not lead a client to
 	// the new one.
 	Compromised bool `json:"compromised,omitempty"`
+	// Algorithm is that of the new authority, if the rotation changes it. It needs feature level 11.
+	Algorithm Algorithm `json:"algorithm,omitempty"`
 	// Ignore lists the agents and downstream clusters (by SPIFFE ID) and the members (by name) that the rotation does
 	// not wait for; sorted.
 	Ignore []string `json:"ignore,omitempty"`
 
 	Revision uint64 `json:"revision,omitempty"`
 }
+
+// MaxVouchedBytes bounds the size of Authority.Vouched. Three ML-DSA certificates fit, and beside the rest of a
+// member's chain they stay below the 32 KiB that Java accepts in a handshake and the audit log in a checkpoint.
+const MaxVouchedBytes = 17 << 10
 
 // MaxIgnored bounds Rotation.Ignore.
 const MaxIgnored = 1000
@@ -70,6 +76,9 @@ func (r *Rotation) Check() error {
 		}
 	default:
 		return bad("unknown phase %q", r.Phase)
+	}
+	if r.Algorithm != "" && !slices.Contains(AuthorityAlgorithms(), r.Algorithm) {
+		return bad("unknown algorithm %.40q", string(r.Algorithm))
 	}
 	if r.AckDeadline < 0 || r.UseDeadline < 0 {
 		return bad("a deadline is negative")

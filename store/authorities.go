@@ -87,6 +87,9 @@ func (w *Writer) checkAuthority(a *identity.Authority) error {
 	if err := errors.Join(errs...); err != nil {
 		return err
 	}
+	if alg := a.Algorithm(); alg == identity.P384 || alg.PostQuantum() {
+		return w.needLevel(level11, "an authority with the algorithm "+string(alg))
+	}
 	return w.needLevel(levelOfAuthority(a), "an authority with an upstream CA or an external key")
 }
 

@@ -114,10 +114,15 @@ func (a *applier) saveFederation(f *identity.Federation) error {
 			total += bundlesize.Share(other)
 		}
 	}
-	if a.level >= level8 && total > bundlesize.MaxTotal {
+	var authorities []identity.Authority
+	err = authorityTable.each(a.state, func(r *identity.Authority) { authorities = append(authorities, *r) })
+	if err != nil {
+		return err
+	}
+	if limit := bundlesize.TotalBeside(authorities); a.level >= level8 && total > limit {
 		return fmt.Errorf("%w: there is no room for the bundle of %q. All federated bundles together would take %d "+
 			"bytes, and the limit is %d. Delete a federation that you no longer need",
-			identity.ErrExhausted, f.TrustDomain, total, bundlesize.MaxTotal)
+			identity.ErrExhausted, f.TrustDomain, total, limit)
 	}
 	return federationTable.save(a, f)
 }

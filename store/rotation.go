@@ -20,6 +20,9 @@ func (a *applier) putRotation(d *putRotationData) (any, error) {
 	if err := r.Check(); err != nil {
 		return nil, err
 	}
+	if err := needLevel(a.level, levelOfRotation(r), "a change of the algorithm"); err != nil {
+		return nil, err
+	}
 	old, err := rotationTable.get(a.state, string(r.Kind))
 	if err != nil {
 		return nil, err
@@ -36,6 +39,13 @@ func (a *applier) putRotation(d *putRotationData) (any, error) {
 	r.StartedAt, r.PhaseAt, r.NotBefore = r.StartedAt.UTC(), r.PhaseAt.UTC(), r.NotBefore.UTC()
 	r.Revision = a.index
 	return r, rotationTable.save(a, r)
+}
+
+func levelOfRotation(r *identity.Rotation) uint32 {
+	if r.Algorithm != "" {
+		return level11
+	}
+	return level2
 }
 
 // Rotations returns the rotation of each kind that is under way, or was the last.

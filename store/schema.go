@@ -200,6 +200,7 @@ var rotationTable = table[identity.Rotation]{
 	key:       func(r *identity.Rotation) string { return string(r.Kind) },
 	sample:    `{"kind":"x509","phase":"prepare"}`,
 	check:     (*identity.Rotation).Check,
+	needs:     levelOfRotation,
 	revision:  func(r *identity.Rotation) uint64 { return r.Revision },
 	notify:    func(c *identity.Change, _ string) { c.Rotation = true },
 }

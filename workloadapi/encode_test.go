@@ -1,14 +1,20 @@
 package workloadapi
 
 import (
+	"crypto/rand"
+	"crypto/x509"
 	"fmt"
+	"net/url"
 	"runtime"
+	"strings"
 	"testing"
 
 	"github.com/spiffe/go-spiffe/v2/proto/spiffe/workload"
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/bundlesize"
 )
 
 // An update is encoded once, and the encoding lives exactly as long as the update.
@@ -86,5 +92,34 @@ func TestStreamChecksOnlyNewSVIDs(t *testing.T) {
 				t.Errorf("an SVID with %s was served", name)
 			}
 		}
+	}
+}
+
+// A workload with the most identities gets them in one message, beside all partners' roots. This is a downstream
+// cluster in the middle of a rotation, with ML-DSA everywhere.
+func TestPostQuantumSVIDsFitIntoOneMessage(t *testing.T) {
+	const identities, clientsLimit = 64, 4 << 20
+	d := newDomain("example.org")
+	key := must(identity.MLDSA65.GenerateKey())
+	certificate := func(id spiffeid.ID) []byte {
+		tmpl := &x509.Certificate{URIs: []*url.URL{id.URL()}, DNSNames: []string{strings.Repeat("x.", 200) + "org"}}
+		return must(x509.CreateCertificate(rand.Reader, tmpl, tmpl, key.Public(), key))
+	}
+	ca := certificate(d.td.ID())
+	u := &identity.Update{Bundles: map[spiffeid.TrustDomain]*identity.Bundle{d.td: {X509: [][]byte{ca, ca}}}}
+	for i := range identities {
+		id := spiffeid.RequireFromPath(d.td, fmt.Sprint("/service/", i))
+		u.SVIDs = append(u.SVIDs, identity.X509SVID{
+			ID: id, Chain: [][]byte{certificate(id), ca, ca}, Key: must(x509.MarshalPKCS8PrivateKey(key)),
+		})
+	}
+	for i := range bundlesize.MaxTotalPostQuantum / identity.MaxFederatedBytes {
+		partner := spiffeid.RequireTrustDomainFromString(fmt.Sprintf("p%d.org", i))
+		u.Bundles[partner] = &identity.Bundle{X509: [][]byte{make([]byte, identity.MaxFederatedBytes)}}
+	}
+
+	var v views
+	if size := len(must(v.x509(u)).data); size > clientsLimit {
+		t.Errorf("the message has %d bytes, want at most %d", size, clientsLimit)
 	}
 }

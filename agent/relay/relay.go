@@ -97,7 +97,7 @@ func New(cfg Config) *Relay {
 		peerBudget: rate.NewLimiter(allPeersRate, allPeersBurst),
 	}
 	r.holder.Store("")
-	r.revocations.old = map[string]int{}
+	r.revocations.old, r.revocations.lacking = map[string]int{}, map[lack]int{}
 	r.Start(context.Background())
 	return r
 }

@@ -14,6 +14,7 @@ import (
 
 	"countersign.io/countersign/api/delta"
 	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/task"
@@ -39,7 +40,10 @@ type revocations struct {
 	saving  bool       // a goroutine writes the file
 	proxies uint32
 	old     map[string]int // how many proxies take no revocations, by their ID
+	lacking map[lack]int   // how many proxies cannot use an algorithm
 }
+
+type lack struct{ algorithm, id string }
 
 func (v *revocations) set() *revocation.Set {
 	if held := v.held.Load(); held != nil {
@@ -114,9 +118,14 @@ func (k *Link) ackRevocations() {
 	}
 	v := &k.relay.revocations
 	old := slices.Sorted(maps.Keys(v.old))
+	lacks := map[string]string{}
+	for l := range v.lacking {
+		lacks[l.algorithm] = max(lacks[l.algorithm], l.id) // always the same one
+	}
 	k.post(slot{kind: "revocations"}, &nodev1.SyncRequest{Message: &nodev1.SyncRequest_RevocationsAck{
 		RevocationsAck: &nodev1.RevocationsAck{
 			Revision: *k.enforces, Proxies: v.proxies, OldProxies: old[:min(len(old), delta.MaxOldProxies)],
+			ProxyLacks: lacks,
 		},
 	}})
 }
@@ -133,6 +142,30 @@ func (r *Relay) CountProxy(id string, enforces bool) (gone func()) {
 			delete(v.old, id)
 		}
 		r.link.Load().ackRevocations()
+	}
+	count(1)
+	return sync.OnceFunc(func() { count(-1) })
+}
+
+// CountAlgorithms tells members which algorithms a proxy does not list as usable, until gone is called.
+func (r *Relay) CountAlgorithms(id string, usable []string) (gone func()) {
+	v := &r.revocations
+	lacks := slices.DeleteFunc(identity.UsableAlgorithms(), func(alg string) bool {
+		return slices.Contains(usable, alg)
+	})
+	count := func(n int) {
+		v.mu.Lock()
+		defer v.mu.Unlock()
+		for _, alg := range lacks {
+			l := lack{alg, id}
+			v.lacking[l] += n
+			if v.lacking[l] == 0 {
+				delete(v.lacking, l)
+			}
+		}
+		if len(lacks) > 0 {
+			r.link.Load().ackRevocations()
+		}
 	}
 	count(1)
 	return sync.OnceFunc(func() { count(-1) })

@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/durable"
 )
@@ -111,6 +112,21 @@ func TestMembersHearOfProxies(t *testing.T) {
 		gone()
 		if ack := r.sent().GetRevocationsAck(); ack.GetRevision() != 8 || len(ack.OldProxies) > 0 {
 			t.Errorf("after the old proxy has gone: %v", ack)
+		}
+	})
+}
+
+func TestMembersHearWhichAlgorithmsProxiesLack(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		r.CountAlgorithms(db, identity.UsableAlgorithms())
+		gone := r.CountAlgorithms(web, []string{"ec-p256", "ec-p384"})
+		r.revoke(true)
+		if got := r.sent().GetRevocationsAck().GetProxyLacks(); len(got) != 1 || got["ml-dsa-65"] != web {
+			t.Errorf("proxies lack %v, want only ml-dsa-65 at %s", got, web)
+		}
+		gone()
+		if ack := r.sent().GetRevocationsAck(); ack == nil || len(ack.ProxyLacks) > 0 {
+			t.Errorf("after that proxy has gone the agent sent %v, want a report without it", ack)
 		}
 	})
 }

@@ -102,7 +102,9 @@ func fetchSVID(ctx context.Context, agent grpc.ClientConnInterface, id string) (
 // revokedAuthorities returns the list that the agent gives its proxies.
 func revokedAuthorities(ctx context.Context, agent grpc.ClientConnInterface, id string) ([]string, error) {
 	stream, err := meshv1.NewMeshClient(agent).WatchRules(ctx,
-		&meshv1.WatchRulesRequest{SpiffeId: id, OnlyRevoked: true, ReadsStamps: true})
+		&meshv1.WatchRulesRequest{
+			SpiffeId: id, OnlyRevoked: true, ReadsStamps: true, Algorithms: identity.UsableAlgorithms(),
+		})
 	if err != nil {
 		return nil, err
 	}

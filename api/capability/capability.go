@@ -30,6 +30,7 @@ var errOldProxy = fmt.Errorf("%w: this proxy or SDK program is too old for the a
 // OfAgent sets the flags of an agent or a sidecar, and returns hello.
 func OfAgent(hello *nodev1.Hello) *nodev1.Hello {
 	hello.TakesRevocations, hello.ReadsStamps, hello.TakesCurrent = true, true, true
+	hello.Algorithms = identity.UsableAlgorithms()
 	return hello
 }
 

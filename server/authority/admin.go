@@ -101,6 +101,9 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 			identity.ErrUnavailable, kind)
 	}
 	r.Old = active.ID
+	if err := s.chooseAlgorithm(&r, req, active); err != nil {
+		return nil, err
+	}
 	if kind == identity.AuthorityX509 || s.busy(kind) {
 		if err := s.checkUntainted(ctx); err != nil {
 			return nil, err
@@ -140,6 +143,13 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 	if err := s.mayPrepare(kind); err != nil {
 		return nil, err
 	}
+	if err := s.checkExternalKey(ctx, &r); err != nil {
+		return nil, err
+	}
+	change := s.judgeChange(ctx, &r, req.Accept)
+	if change.Refusal != "" && !req.DryRun {
+		return nil, fmt.Errorf("%w: %s", identity.ErrPrecondition, change.Refusal)
+	}
 	discarded := s.discardedKey(kind, req.DryRun)
 	if !req.DryRun {
 		if err := s.takeOver(ctx, kind); err != nil {
@@ -154,6 +164,9 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 	out, err := s.submitRotation(ctx, r, 0, req.DryRun)
 	if err != nil {
 		return nil, err
+	}
+	if req.DryRun {
+		out.Gate, out.Refusal, out.Holders = change.Gate, change.Refusal, append(out.Holders, change.Holders...)
 	}
 	out.Holders = append(out.Holders, discarded...)
 	return out, nil
@@ -202,7 +215,7 @@ func (s *Service) rotationToWire(ctx context.Context, r identity.Rotation) *admi
 		StartedAt: api.TimeToWire(r.StartedAt),
 		PhaseAt:   api.TimeToWire(r.PhaseAt),
 		NotBefore: api.TimeToWire(r.NotBefore), Ignore: r.Ignore, Taint: r.Taint,
-		Problem: s.rotations.problemOf(r.Kind), Rollback: isRollback(&r),
+		Problem: s.rotations.problemOf(r.Kind), Rollback: isRollback(&r), Algorithm: string(r.Algorithm),
 	}
 	var d time.Duration
 	switch r.Phase {
@@ -400,6 +413,8 @@ func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*
 		return nil, fmt.Errorf("%w: there is nothing to undo, because the last rotation of the %s authority is "+
 			"already rolled back. To start a new rotation, run: `countersign bundle rotate --kind %[2]s`",
 			identity.ErrPrecondition, kind)
+	case isRollback(&r) && req.Now:
+		return s.withdrawNow(ctx, r, r.Revision, req.DryRun)
 	case isRollback(&r): // undoing it would make the rejected authority sign again
 		out := s.rotationToWire(ctx, r)
 		out.DryRun = req.DryRun
@@ -440,8 +455,12 @@ func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*
 		Kind: kind, New: r.Old, Old: r.New, Phase: identity.RotationRevoke, Why: why, StartedAt: now, PhaseAt: now,
 		AckDeadline: r.AckDeadline, UseDeadline: r.UseDeadline, Ignore: r.Ignore,
 	}
+	submit := s.submitRotation
+	if req.Now {
+		submit = s.withdrawNow
+	}
 	if req.DryRun {
-		return s.submitRotation(ctx, back, r.Revision, true)
+		return submit(ctx, back, r.Revision, true)
 	}
 	// Activate first. If the second write fails, the leader reports that there is nothing to revoke, and another
 	// rollback completes this one.
@@ -450,12 +469,26 @@ func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*
 			return nil, err
 		}
 	}
-	out, err := s.submitRotation(ctx, back, r.Revision, false)
+	out, err := submit(ctx, back, r.Revision, false)
 	if err != nil {
 		return nil, err
 	}
 	out.Problem = "" // the leader may have seen the state between the two writes, and would advise a rollback
 	return out, nil
+}
+
+// withdrawNow is submitRotation for a rollback that does not wait for the rejected authority's SVIDs. Connected agents
+// get a few seconds to replace theirs, and the answer names whoever is cut off.
+func (s *Service) withdrawNow(ctx context.Context, back identity.Rotation, ifRevision uint64,
+	dry bool) (*adminv1.Rotation, error) {
+	if !back.Taint || postpones(withdrawDeadline, back.UseDeadline) { // a repeated command restarts no wait
+		back.Taint, back.UseDeadline, back.PhaseAt = true, withdrawDeadline, s.cfg.Clock.TimeOnRecord(ctx)
+	}
+	out, err := s.submitRotation(ctx, back, ifRevision, dry)
+	if rejected, ok := s.findAuthority(back.Kind, back.Old, ""); ok && err == nil && !dry {
+		out.Holders = append(out.Holders, s.holdersToWire(s.cutOff(ctx, &back, rejected), false)...)
+	}
+	return out, err
 }
 
 func (s *Service) dropAuthority(ctx context.Context, a *identity.Authority) error {

@@ -20,7 +20,7 @@ func (s *Service) ListAuthorities(context.Context, *adminv1.Empty) (*adminv1.Lis
 			Id: a.ID, Kind: string(a.Kind), State: string(a.State), NotBefore: api.TimeToWire(a.NotBefore),
 			NotAfter: api.TimeToWire(a.NotAfter),
 			Key:      "sealed",
-			Upstream: a.Upstream,
+			Upstream: a.Upstream, Algorithm: string(a.Algorithm()),
 		}
 		switch {
 		case a.KeyURI != "":
@@ -42,7 +42,7 @@ func (s *Service) EnsureAuthorities(ctx context.Context) error {
 		if s.hasActive(kind) || kind == identity.AuthorityX509 && s.cfg.Upstream != nil {
 			continue // RunUpstream creates an authority under an upstream
 		}
-		a, err := s.cfg.Keys.makeAuthority(ctx, kind)
+		a, err := s.cfg.Keys.makeAuthority(ctx, kind, s.cfg.Keys.configured(kind), false)
 		if err != nil {
 			return fmt.Errorf("creating the %s authority: %w", kind, err)
 		}

@@ -180,7 +180,7 @@ func (s *Service) Sign(ctx context.Context, req *downstreamv1.SignRequest) (*dow
 	if err != nil {
 		return nil, err
 	}
-	key, err := ca.ParsePublicKey(req.PublicKey)
+	key, err := ca.ParseLargePublicKey(req.PublicKey)
 	if err != nil {
 		return nil, err
 	}
@@ -354,8 +354,15 @@ func (s *Service) foreignKeys(source string, msg *downstreamv1.Keys) (identity.F
 			return f, fmt.Errorf("%w: JWT key %q is listed twice", identity.ErrInvalid, k.Kid)
 		}
 		seen[k.Kid] = true
-		if _, err := ca.ParsePublicKey(k.PublicKey); err != nil {
+		key, err := ca.ParseLargePublicKey(k.PublicKey)
+		if err != nil {
 			return f, fmt.Errorf("JWT key %q: %w", k.Kid, err)
+		}
+		// An ML-DSA key stays out of the bundle until our own admin has chosen ML-DSA. An error would also cut that
+		// cluster off from our bundle.
+		unasked := identity.AlgorithmOf(key).PostQuantum() && !s.usesPostQuantum(identity.AuthorityJWT)
+		if unasked && known[k.Kid].IsZero() {
+			continue
 		}
 		if k.NotAfter == nil || !k.NotAfter.IsValid() {
 			return f, fmt.Errorf("%w: JWT key %q has no valid expiry time", identity.ErrInvalid, k.Kid)

@@ -306,6 +306,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checks.Report) {
 	if asked {
 		s.examineInstalledRoots(x)
 		s.examineTaintsAbove(x)
+		s.examineHeldKeys(x)
 		s.examineLostRoot(x)
 		s.examineBans(x)
 		s.examineChains(ctx, x)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -112,6 +113,15 @@ func (g *gate) names() []string {
 	return out
 }
 
+// describe names the first few waiters, with their reasons.
+func (g *gate) describe() string {
+	var why []string
+	for _, w := range g.toWire().Waiting[:min(len(g.waiting), 5)] {
+		why = append(why, waiterName(w)+" ("+w.Because+")")
+	}
+	return strings.Join(why, "; ")
+}
+
 // waiterName returns how a message calls a waiter.
 func waiterName(w *adminv1.Gate_Waiting) string {
 	if w.AgentName != "" {
@@ -209,7 +219,11 @@ func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identit
 	g := s.bundleGate(c, a.Sequence, s.cfg.Holders.KeptRoot(a), now).of(r) // settling follows those who count
 	prepared, watched := s.cfg.Clock.EventTime("prepared "+a.ID, a.PreparedAt, now)
 	if _, ok := s.cfg.Holders.Upstream(); ok && a.Kind == identity.AuthorityJWT { // it signs an X.509 authority itself
-		g.upstream(c.Parties[rollout.UpstreamParty], a.Sequence, prepared.Add(defaultAckDeadline))
+		patience := defaultAckDeadline
+		if r.Algorithm.PostQuantum() { // the upstream cluster holds the key back until its admin follows
+			patience = max(patience, r.AckDeadline)
+		}
+		g.upstream(c.Parties[rollout.UpstreamParty], a.Sequence, prepared.Add(patience))
 	}
 	s.waitForDatabases(&g, a)
 	since := s.ackedSince(a, &g, now)

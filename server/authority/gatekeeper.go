@@ -47,6 +47,8 @@ type Census interface {
 	CheckKeyOpens(a *identity.Authority) error
 	// Take must list every member that could not be asked in Failed.
 	Take(ctx context.Context, kind identity.AuthorityKind, authority string) presence.Result
+	// Lacking is Take for only the members and connected parties that cannot use an algorithm.
+	Lacking(ctx context.Context, alg identity.Algorithm) presence.Result
 }
 
 // Gates decides whether an authority may take its next step (gate.go). It cannot write the state.

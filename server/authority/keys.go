@@ -31,41 +31,69 @@ type Keys struct {
 type KeySettings struct {
 	// Open opens an authority's key.
 	Open func(identity.Authority) (crypto.Signer, error)
-	// X509Key opens or creates the x509 authority's key in a KMS or HSM; nil: the leader generates a key and seals it.
-	X509Key func(ctx context.Context) (key crypto.Signer, uri string, err error)
+	// X509Key opens the x509 authority's key in a KMS or HSM. It creates a missing key with the algorithm create,
+	// unless that is empty. nil: the leader generates a key and seals it.
+	X509Key func(ctx context.Context, create identity.Algorithm) (key crypto.Signer, uri string, err error)
 	// NewX509Key reports whether X509Key opens a different key than the one at this URI; nil: it does not.
 	NewX509Key   func(uri string) bool
 	AuthorityTTL time.Duration // 0: one year
-	JWTAlgorithm string        // empty: ES256
+	// The algorithms of a new CA's first authorities; empty: P-256. RSA also holds for every later JWT authority.
+	X509Algorithm, JWTAlgorithm identity.Algorithm
 	// NameConstraint says that the CA and the upstream constrain authorities to the trust domain's URIs.
 	NameConstraint bool
 }
 
 func (k *Keys) ttl() time.Duration { return cmp.Or(k.AuthorityTTL, 365*24*time.Hour) }
 
-// makeAuthority returns an authority whose key is sealed, or stays in a KMS or HSM.
-func (k *Keys) makeAuthority(ctx context.Context, kind identity.AuthorityKind) (identity.Authority, error) {
+// configured returns the algorithm that the settings name for the kind.
+func (k *Keys) configured(kind identity.AuthorityKind) identity.Algorithm {
+	if kind == identity.AuthorityX509 {
+		return cmp.Or(k.X509Algorithm, identity.P256)
+	}
+	return cmp.Or(k.JWTAlgorithm, identity.P256)
+}
+
+var errExternalPostQuantum = fmt.Errorf("%w: an ML-DSA key cannot be in a KMS or HSM, but ca.key is set. Choose "+
+	"ec-p256 or ec-p384 with --algorithm", identity.ErrPrecondition)
+
+// checkKeyHas keeps a new value of ca.key from changing the algorithm without the gate.
+func checkKeyHas(key crypto.Signer, want identity.Algorithm) error {
+	if has := identity.AlgorithmOf(key.Public()); has != want {
+		return fmt.Errorf("%w: the key in ca.key has the algorithm %s, but the authority needs %s. Name another key, "+
+			"or choose %[2]s with --algorithm (for a new CA, with ca.algorithm)", identity.ErrPrecondition, has, want)
+	}
+	return nil
+}
+
+// makeAuthority returns an authority whose key is sealed, or stays in a KMS or HSM. In an emergency, such an external
+// key may have any algorithm.
+func (k *Keys) makeAuthority(ctx context.Context, kind identity.AuthorityKind, alg identity.Algorithm,
+	emergency bool) (identity.Authority, error) {
 	switch {
 	case kind != identity.AuthorityX509:
-		alg := identity.P256
-		if k.JWTAlgorithm == "RS256" {
-			alg = identity.RSA2048
-		}
 		return k.sealKey(ca.NewJWTAuthority(alg, k.ttl(), k.Now()))
 	case k.X509Key == nil:
-		return k.sealKey(ca.NewX509Authority(k.TrustDomain, identity.P256, k.ttl(), k.Now()))
+		return k.sealKey(ca.NewX509Authority(k.TrustDomain, alg, k.ttl(), k.Now()))
+	case alg.PostQuantum() && !emergency:
+		return identity.Authority{}, errExternalPostQuantum
+	case alg.PostQuantum():
+		alg = identity.P256
 	}
-	signer, uri, err := k.X509Key(ctx)
+	signer, uri, err := k.X509Key(ctx, alg)
 	if err != nil {
 		return identity.Authority{}, outsideError(err)
+	}
+	if err := checkKeyHas(signer, alg); err != nil && !emergency {
+		return identity.Authority{}, err
 	}
 	return ca.NewX509AuthorityAt(k.TrustDomain, signer, uri, k.ttl(), k.Now())
 }
 
 // makeUnder returns an x509 authority that the upstream has signed, with its key sealed, or nil. Like
 // ca.NewX509AuthorityUnder, it may return an authority together with an error.
-func (k *Keys) makeUnder(ctx context.Context, up Upstream, active *identity.Authority) (*identity.Authority, error) {
-	a, key, requestErr := ca.NewX509AuthorityUnder(ctx, k.TrustDomain, identity.P256, up, active, k.ttl(), k.Now)
+func (k *Keys) makeUnder(ctx context.Context, alg identity.Algorithm, up Upstream,
+	active *identity.Authority) (*identity.Authority, error) {
+	a, key, requestErr := ca.NewX509AuthorityUnder(ctx, k.TrustDomain, alg, up, active, k.ttl(), k.Now)
 	if key == nil {
 		return nil, outsideError(requestErr)
 	}

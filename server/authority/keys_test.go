@@ -19,10 +19,10 @@ func TestErrorsOfAKeysService(t *testing.T) {
 		identity.ErrInvalid: codes.FailedPrecondition, identity.ErrUnavailable: codes.Unavailable,
 	} {
 		var k Keys
-		k.X509Key = func(context.Context) (crypto.Signer, string, error) {
+		k.X509Key = func(context.Context, identity.Algorithm) (crypto.Signer, string, error) {
 			return nil, "", fmt.Errorf("asking the KMS: %w", cause)
 		}
-		_, err := k.makeAuthority(t.Context(), identity.AuthorityX509)
+		_, err := k.makeAuthority(t.Context(), identity.AuthorityX509, identity.P256, false)
 		if api.Code(err) != want || !strings.Contains(err.Error(), "asking the KMS: "+cause.Error()) {
 			t.Errorf("got %v with the code %v, want %v", err, api.Code(err), want)
 		}

@@ -65,10 +65,10 @@ func (s *Service) checkUnbanned(a *identity.Authority) error {
 	return nil
 }
 
-// mustNotSign reports whether a prepared authority has to be replaced because of its chain.
+// mustNotSign reports whether a prepared authority has to be replaced because of its chain or its algorithm.
 func (s *Service) mustNotSign(prepared *identity.Authority) bool {
 	lost := slices.Contains(s.upstreamView().lost, prepared.ID)
-	return lost || s.rootWithdrawn(prepared) || s.distrustsChain(prepared)
+	return lost || s.rootWithdrawn(prepared) || s.distrustsChain(prepared) || s.hasOtherAlgorithm(prepared)
 }
 
 // distrustsChain reports whether a key above an authority is tainted, revoked or banned.

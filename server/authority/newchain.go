@@ -26,8 +26,15 @@ const newChain = "new-chain"
 // activationGate is the whole gate of a prepared authority. r is empty for a step outside of a rotation.
 func (s *Service) activationGate(ctx context.Context, fresh *identity.Authority, r *identity.Rotation) gate {
 	g := s.cfg.Gates.ackGateOf(ctx, fresh, r)
-	chain := s.chainGate(ctx, fresh, r)
-	g.waiting, g.total, g.timed = append(g.waiting, chain.waiting...), g.total+chain.total, g.timed || chain.timed
+	// An old agent that was away when a change of the algorithm began acknowledges the new bundle too.
+	algorithm := s.cfg.Gates.algorithmGate(ctx, r)
+	algorithm.waiting = slices.DeleteFunc(algorithm.waiting, func(w waiter) bool {
+		return slices.ContainsFunc(g.waiting, func(other waiter) bool { return other.name == w.name })
+	})
+	for _, more := range []gate{s.chainGate(ctx, fresh, r), algorithm} {
+		g.waiting = append(g.waiting, more.waiting...)
+		g.total, g.timed = g.total+len(more.waiting), g.timed || more.timed
+	}
 	return g
 }
 

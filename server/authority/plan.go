@@ -70,7 +70,7 @@ func plan(s *situation) (steps []step) {
 		case s.rotation.Phase == identity.RotationPrepare, activates(&s.rotation) && a.ID == s.rotation.New:
 			// The rotation replaces the authority itself, and would end if it disappeared.
 		default:
-			steps = append(steps, step{action: actionDiscard, authority: &a, why: "its chain is no longer trusted"})
+			steps = append(steps, step{action: actionDiscard, authority: &a, why: "its chain or algorithm is rejected"})
 		}
 	}
 

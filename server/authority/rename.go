@@ -17,7 +17,8 @@ import (
 func (u *upstreamLoop) askUpstream(ctx context.Context, active *identity.Authority) error {
 	ctx, cancel := context.WithTimeout(ctx, rpc.AttestTime)
 	defer cancel()
-	a, err := u.cfg.Keys.makeUnder(ctx, u.up, active)
+	alg, _ := u.nextAlgorithm(identity.AuthorityX509)
+	a, err := u.cfg.Keys.makeUnder(ctx, alg, u.up, active)
 	retry := true
 	if a != nil {
 		if err := u.compareWithRequest(a, active == nil); err != nil {

@@ -28,6 +28,8 @@ const (
 	urgentAckDeadline = 10 * time.Second
 	// How long the SVIDs of a compromised authority stay trusted by default.
 	urgentUseDeadline = time.Hour
+	// How long the SVIDs of the rejected authority stay trusted after rollback --now.
+	withdrawDeadline = 10 * time.Second
 	// The deadlines of Rotating.Quick leave room for ackSettle, and for a busy agent to renew its own SVID.
 	quickAckDeadline, quickUseDeadline = 10 * time.Second, 15 * time.Second
 	// A scheduled rotation prepares at half of the authority's life and activates at five sixths.
@@ -236,6 +238,9 @@ func rotationEvent(r *identity.Rotation, more ...audit.Detail) audit.Event {
 		},
 	}
 	e.Details = append(e.Details, more...)
+	if r.Algorithm != "" {
+		e.Details = append(e.Details, audit.Detail{Key: "algorithm", Value: string(r.Algorithm)})
+	}
 	if len(r.Ignore) > 0 {
 		e.Details = append(e.Details, audit.Detail{
 			Key: "ignored", Value: strings.Join(r.Ignore[:min(len(r.Ignore), maxNamed)], " "),
@@ -262,6 +267,9 @@ func (s *Service) rotatePrepare(ctx context.Context, r identity.Rotation) error 
 	if err != nil {
 		return err
 	}
+	if !ok && s.changeIsStuck(&r) {
+		return s.abandonChange(ctx, r)
+	}
 	if !ok && r.Kind == identity.AuthorityX509 && s.cfg.Upstream != nil {
 		s.WakeUpstream() // that loop prepares the authority
 		return s.upstreamError()
@@ -277,6 +285,9 @@ func (s *Service) rotatePrepare(ctx context.Context, r identity.Rotation) error 
 		}
 		prepared = &a
 	}
+	if prepared.Algorithm() != r.Algorithm { // an emergency has overtaken the change
+		r.Algorithm = ""
+	}
 	r.New, r.Old = prepared.ID, active.ID
 	return s.enterPhase(ctx, r, identity.RotationActivate)
 }
@@ -289,7 +300,8 @@ func (s *Service) prepareNew(ctx context.Context, kind identity.AuthorityKind,
 	if _, err := s.cfg.Clock.TimeToAdd(ctx); err != nil { // this member's clock dates the certificate
 		return identity.Authority{}, fmt.Errorf("creating the %s authority: %w", kind, err)
 	}
-	a, err := s.cfg.Keys.makeAuthority(ctx, kind)
+	alg, _ := s.nextAlgorithm(kind)
+	a, err := s.cfg.Keys.makeAuthority(ctx, kind, alg, compromised)
 	if err != nil {
 		return a, fmt.Errorf("creating the %s authority: %w", kind, err)
 	}
@@ -330,6 +342,9 @@ func (s *Service) prepareNew(ctx context.Context, kind identity.AuthorityKind,
 
 // addStop has a new root sign the certificate that goes before its cross-certificate.
 func (s *Service) addStop(a *identity.Authority) error {
+	if a.Algorithm().PostQuantum() { // it would take the room of a cross-certificate
+		return nil
+	}
 	key, err := s.cfg.Keys.Open(*a)
 	if err != nil {
 		return fmt.Errorf("loading the key of the new authority %s: %w", a.ID, err)

@@ -102,14 +102,10 @@ func (s *Service) checkGate(ctx context.Context, req *adminv1.AuthorityRequest, 
 		return nil
 	}
 	if !left.open() && !req.Force {
-		var why []string
-		for _, w := range left.toWire().Waiting[:min(len(left.waiting), 5)] {
-			why = append(why, waiterName(w)+" ("+w.Because+")")
-		}
 		return fmt.Errorf(
 			"%w: cannot change authority %s yet. Still waiting for %d of %d conditions: %s. Try again later, "+
 				"skip one with --ignore NAME, or skip all with --force",
-			identity.ErrPrecondition, a.ID, len(left.waiting), left.total, strings.Join(why, "; "))
+			identity.ErrPrecondition, a.ID, len(left.waiting), left.total, left.describe())
 	}
 	if req.DryRun {
 		return nil

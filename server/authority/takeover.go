@@ -75,8 +75,9 @@ func (s *Service) activateByHand(ctx context.Context, a *identity.Authority) err
 // abandon ends a rotation whose new authority has not signed.
 func (s *Service) abandon(ctx context.Context, r identity.Rotation, why string, dry bool) (*adminv1.Rotation, error) {
 	// Drop the authority first, because the state allows only one of dropping and activating it. The leader ends a
-	// rotation whose authority is gone.
-	if fresh, made := s.findAuthority(r.Kind, r.New, ""); made && r.New != "" && !dry {
+	// rotation whose authority is gone. A key of another algorithm must go even if the rotation does not name it yet.
+	fresh, made := s.findAuthority(r.Kind, r.New, identity.AuthorityPrepared)
+	if made && (r.New != "" || fresh.Algorithm() == r.Algorithm) && !dry {
 		if err := s.dropAuthority(ctx, fresh); err != nil {
 			return nil, fmt.Errorf("cannot remove the new authority (%w). If it became active in the meantime, "+
 				"run the command again", err)

@@ -65,6 +65,8 @@ type upstreamLoop struct {
 	reports    chan identity.Below  // of the Follow that runs
 	sent       *identity.Below
 
+	held []identity.AuthorityKind // of the ML-DSA keys that were left out when the bundle was last stored
+
 	acked               uint64 // the upstream bundle sequence that all parties have
 	awaited, awaitedOwn uint64 // the upstream sequence that they need next, and our sequence that includes it
 
@@ -204,7 +206,7 @@ func contains(certs [][]byte, der []byte) bool {
 func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, free bool) error {
 	if u.made != nil &&
 		(u.made.NotAfter.Sub(u.cfg.Now()) < u.made.NotAfter.Sub(u.made.NotBefore)/2 ||
-			u.cfg.Keys.SealedBefore(u.made)) {
+			u.cfg.Keys.SealedBefore(u.made) || u.hasOtherAlgorithm(u.made)) {
 		u.made = nil
 	}
 	if u.made == nil || u.misnamed {

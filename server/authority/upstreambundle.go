@@ -14,13 +14,16 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/checks"
+	"countersign.io/countersign/server/checks/finding"
+	"countersign.io/countersign/server/checks/place"
 )
 
 // This file keeps the state's copy of the upstream's bundle up to date.
 
 // withUsableRoots returns the bundle without the roots that cannot be published, and an error if no root remains.
 func (u *upstreamLoop) withUsableRoots(reported *identity.Above) (*identity.Above, error) {
-	usable, leftOut := ca.UsableRoots(reported.X509, false)
+	usable, leftOut := ca.UsableRoots(reported.X509, true) // see withoutPostQuantum
 	if leftOut == nil || len(usable) == 0 {
 		return reported, leftOut
 	}
@@ -28,6 +31,57 @@ func (u *upstreamLoop) withUsableRoots(reported *identity.Above) (*identity.Abov
 	rest := *reported
 	rest.X509 = usable
 	return &rest, nil
+}
+
+// withoutPostQuantum returns the bundle without the ML-DSA keys that this cluster's admin has not asked for, and the
+// kinds of those keys. A key that is in the bundle already stays, because its SVIDs may be in use.
+func (s *Service) withoutPostQuantum(reported *identity.Above) (_ *identity.Above, held []identity.AuthorityKind) {
+	rest, stored := *reported, s.upstreamBundle()
+	if !s.usesPostQuantum(identity.AuthorityJWT) {
+		rest.JWT = slices.DeleteFunc(slices.Clone(rest.JWT), func(k identity.JWTKey) bool {
+			known := slices.ContainsFunc(stored.JWT, func(o identity.JWTKey) bool {
+				return bytes.Equal(o.PublicKey, k.PublicKey)
+			})
+			return !known && identity.AlgorithmOfPKIX(k.PublicKey).PostQuantum()
+		})
+	}
+	if !s.usesPostQuantum(identity.AuthorityX509) {
+		classical, _ := ca.UsableRoots(rest.X509, false)
+		rest.X509 = slices.DeleteFunc(slices.Clone(rest.X509), func(der []byte) bool {
+			return !contains(classical, der) && !contains(stored.X509, der)
+		})
+	}
+
+	if len(rest.X509) < len(reported.X509) {
+		held = append(held, identity.AuthorityX509)
+	}
+	if len(rest.JWT) < len(reported.JWT) {
+		held = append(held, identity.AuthorityJWT)
+	}
+	if len(rest.X509) == 0 { // the upstream has no classical root left, and ours lasts as long as our authority
+		rest.X509 = stored.X509
+	}
+	return &rest, held
+}
+
+// examineHeldKeys tells the admin of a downstream cluster to follow the upstream cluster to ML-DSA. The probe of any
+// other upstream CA reports its roots itself.
+func (s *Service) examineHeldKeys(x *checks.Report) {
+	above := s.upstreamView().above
+	if above.Sequence == 0 {
+		return
+	}
+	_, held := s.withoutPostQuantum(&above)
+	for _, kind := range held {
+		x.Put(finding.Finding{
+			Severity: checks.Warning,
+			Subject:  place.General("upstream cluster"),
+			Problem: "the upstream cluster has an ML-DSA " + string(kind) + " authority, which this cluster keeps " +
+				"out of its bundle. The workloads here will reject what that authority signs",
+			Remedy:  "change this cluster's algorithm too, or have the upstream cluster's admin roll the change back",
+			Command: "countersign bundle rotate --kind " + string(kind) + " --algorithm ml-dsa-65 --dry-run",
+		})
+	}
 }
 
 // normalize removes our own keys, compromised keys and expired roots from the upstream's bundle, and gives an expiry to
@@ -146,25 +200,31 @@ func (u *upstreamLoop) storePending(ctx context.Context) {
 	u.mu.Lock()
 	reported, now := u.pending, u.latest
 	u.mu.Unlock()
-	if reported == nil && now != nil &&
-		(u.rootsEnded(now) || !u.hasHistory(now.CrossChains, u.revokedKeys(now), u.routineKeys(now))) {
+	if now == nil {
+		return
+	}
+	allowed, held := u.withoutPostQuantum(now)
+	if !slices.Equal(held, u.held) || u.rootsEnded(allowed) ||
+		!u.hasHistory(now.CrossChains, u.revokedKeys(now), u.routineKeys(now)) {
 		reported = now
 	}
 	if reported == nil {
 		return
 	}
-	f := u.normalize(reported, identity.Foreign{})
+	f := u.normalize(allowed, identity.Foreign{})
 	err := error(nil)
 	if !u.sameForeign(f) {
 		if _, unknown := u.cfg.Clock.KnownTime(ctx); unknown != nil {
-			f = u.normalize(reported, u.upstreamBundle())
+			f = u.normalize(allowed, u.upstreamBundle())
 		}
 		err = u.cfg.State.PutForeign(ctx, f)
 	}
 	switch {
 	case err == nil:
 		u.upstream.setStore(nil)
-		if reported.Sequence > u.awaited {
+		u.held = held
+		// The upstream cluster must not sign with a key that is held back here, so its bundle is not acknowledged.
+		if reported.Sequence > u.awaited && len(held) == 0 {
 			u.awaited, u.awaitedOwn = reported.Sequence, u.cfg.State.Bundle().Sequence
 		}
 		u.mu.Lock()

@@ -287,6 +287,7 @@ func waitsFor(t *testing.T, g gate, want ...string) {
 var errLost = errors.New("the connection to the leader is lost")
 
 // keyAt is ca.key: a key that is elsewhere.
-func (r *rotor) keyAt(key crypto.Signer, uri string) func(context.Context) (crypto.Signer, string, error) {
-	return func(context.Context) (crypto.Signer, string, error) { return key, uri, nil }
+func (r *rotor) keyAt(key crypto.Signer,
+	uri string) func(context.Context, identity.Algorithm) (crypto.Signer, string, error) {
+	return func(context.Context, identity.Algorithm) (crypto.Signer, string, error) { return key, uri, nil }
 }

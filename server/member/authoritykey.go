@@ -25,18 +25,18 @@ const (
 )
 
 // x509Key returns a function that opens or creates ca.key and returns its exact URI. It returns nil without ca.key.
-func (m *member) x509Key() func(context.Context) (crypto.Signer, string, error) {
+func (m *member) x509Key() func(context.Context, identity.Algorithm) (crypto.Signer, string, error) {
 	uri := m.c.CA.Key
 	if uri == "" {
 		return nil
 	}
-	return func(ctx context.Context) (crypto.Signer, string, error) {
+	return func(ctx context.Context, create identity.Algorithm) (crypto.Signer, string, error) {
 		ctx, cancel := context.WithTimeout(ctx, kmsTimeout)
 		defer cancel()
 		defer m.keyCalls.Begin(callToCAKey)()
 		key, err := m.openSigner(ctx, uri, nil)
 		// Only a token can create a key. Asking a cloud's KMS again would give the same answer.
-		if errors.Is(err, identity.ErrNotFound) && strings.HasPrefix(uri, "pkcs11:") {
+		if create != "" && errors.Is(err, identity.ErrNotFound) && strings.HasPrefix(uri, "pkcs11:") {
 			key, err = kmskey.OpenOrCreate(ctx, uri)
 		}
 		if err != nil {

@@ -294,7 +294,7 @@ func sharedSettings(c *config.Server) map[string]string {
 	if c.CA.Rotation != config.RotationAuto {
 		all["ca.rotation"] = c.CA.Rotation
 	}
-	if c.CA.JWTAlgorithm != "ES256" {
+	if c.CA.JWTAlgorithm == "RS256" { // the other values count only for a new CA
 		all["ca.jwt_algorithm"] = c.CA.JWTAlgorithm
 	}
 	if c.MaxSecretTTL > 0 {

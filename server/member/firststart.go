@@ -3,7 +3,6 @@ package member
 import (
 	"cmp"
 	"context"
-	"crypto/rsa"
 	"crypto/x509"
 	"os"
 	"slices"
@@ -65,15 +64,39 @@ func (f firstStart) examine(ctx context.Context, x *checks.Report) {
 				"docs/operate/backup-kubernetes.md#restore-on-kubernetes",
 		})
 	}
-	if signs := f.jwtAlgorithm(); signs != "" && signs != c.CA.JWTAlgorithm {
-		x.Put(finding.Finding{
-			Severity: checks.Notice,
-			Subject:  where,
-			Problem: "ca.jwt_algorithm is " + c.CA.JWTAlgorithm + ", but the cluster signs with " + signs +
-				" until its next rotation",
-			Remedy: "to change the algorithm now, set it on every member and rotate the JWT authority " +
-				"(docs/previews/cloud-logins.md)",
-		})
+	f.examineAlgorithms(x)
+}
+
+// examineAlgorithms reports settings that the active authorities do not follow. A default disagrees only with RSA,
+// because every other algorithm stays once an admin has chosen it.
+func (f firstStart) examineAlgorithms(x *checks.Report) {
+	c, where := f.config, place.Member(f.config.Name)
+	for _, a := range f.authorities {
+		setting, value, wants := "ca.algorithm", c.CA.Algorithm, identity.Algorithm(c.CA.Algorithm)
+		if a.Kind == identity.AuthorityJWT {
+			setting, value, wants = "ca.jwt_algorithm", c.CA.JWTAlgorithm, c.CA.JWTKeyType()
+		}
+		signs := a.Algorithm()
+		switch {
+		case a.State != identity.AuthorityActive, signs == wants:
+		case wants == identity.RSA2048, wants == identity.P256 && signs == identity.RSA2048:
+			x.Put(finding.Finding{
+				Severity: checks.Notice,
+				Subject:  where,
+				Problem: "ca.jwt_algorithm is " + c.CA.JWTAlgorithm + ", but the cluster signs with " + signs.JWT() +
+					" until its next rotation",
+				Remedy: "to change the algorithm now, set it on every member and rotate the JWT authority " +
+					"(docs/previews/cloud-logins.md)",
+			})
+		case wants != identity.P256:
+			x.Put(finding.Finding{
+				Severity: checks.Notice,
+				Subject:  where,
+				Problem: setting + " is " + value + ", but that counts only for a new CA, and this cluster " +
+					"signs with " + string(signs),
+				Remedy: "remove the setting, or change the algorithm as docs/operate/algorithms.md describes",
+			})
+		}
 	}
 }
 
@@ -115,19 +138,4 @@ func (f firstStart) isForeign(t node.Token, written time.Time) bool {
 	return slices.ContainsFunc(f.authorities, func(a identity.Authority) bool {
 		return a.Kind == identity.AuthorityX509 && (unjoined || cmp.Or(a.ActivatedAt, a.NotBefore).Before(written))
 	})
-}
-
-// jwtAlgorithm returns the algorithm of the active JWT authority, or "" if there is none.
-func (f firstStart) jwtAlgorithm() string {
-	for _, a := range f.authorities {
-		if a.Kind != identity.AuthorityJWT || a.State != identity.AuthorityActive {
-			continue
-		}
-		key, _ := x509.ParsePKIXPublicKey(a.PublicKey) // the store has checked it
-		if _, ok := key.(*rsa.PublicKey); ok {
-			return "RS256"
-		}
-		return "ES256"
-	}
-	return ""
 }

@@ -56,6 +56,7 @@ func TestFirstStartSettings(t *testing.T) {
 			"ignored backup":  {func(f *firstStart) { f.config.Backup.Restore = "monday" }, "not restored"},
 			"restored backup": {func(f *firstStart) { f.config.Backup.Restore, f.bootstrapped = "monday", false }, ""},
 			"newest backup":   {func(f *firstStart) { f.config.Backup.Restore = config.RestoreNewest }, ""},
+			"first algorithm": {func(f *firstStart) { f.config.CA.Algorithm = "ec-p384" }, "only for a new CA"},
 			"other algorithm": {func(f *firstStart) { f.config.CA.JWTAlgorithm = "RS256" }, "signs with ES256"},
 		} {
 			f := firstStart{new(*m.c), true, m.store.Members(), m.store.Authorities()}

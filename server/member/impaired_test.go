@@ -51,7 +51,7 @@ func TestLeaderWithHungKMSStepsAside(t *testing.T) {
 		t.Fatal(err)
 	}
 	well := startHere(t, dir, "b", yaml+"join_token_file: "+join+"\n", func(m *member) { m.openKMS = vault.open })
-	key, _, err := sick.x509Key()(t.Context())
+	key, _, err := sick.x509Key()(t.Context(), identity.P256)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -235,7 +235,8 @@ func (m *member) replicate(ctx context.Context) error {
 		Authority: server.Authorities{
 			KeySettings: authority.KeySettings{
 				Open: m.openKey, X509Key: m.x509Key(), NewX509Key: m.newX509Key(), AuthorityTTL: c.CA.TTL,
-				JWTAlgorithm: c.CA.JWTAlgorithm, NameConstraint: c.CA.NameConstraint,
+				X509Algorithm: identity.Algorithm(c.CA.Algorithm), JWTAlgorithm: c.CA.JWTKeyType(),
+				NameConstraint: c.CA.NameConstraint,
 			},
 			Upstream: up, PublishAhead: m.publishAhead, Uploaded: m.newPublisher(),
 			Settle: c.CA.Settle, ConnectUpstream: m.connectUpstream,

@@ -20,6 +20,20 @@ const (
 // bundles in one message, and gRPC clients accept 4 MiB by default. Released agents also limit their state file.
 const MaxTotal = identity.MaxFederations * identity.MaxFederatedBytes
 
+// MaxTotalPostQuantum replaces MaxTotal while an X.509 authority has an ML-DSA key. Each of a workload's 64 SVIDs
+// repeats our own roots in that message, which takes up to the other 2 MiB.
+const MaxTotalPostQuantum = 2 << 20
+
+// TotalBeside returns the limit for the sum of Share in a cluster with these authorities.
+func TotalBeside(authorities []identity.Authority) int {
+	for _, a := range authorities {
+		if a.Kind == identity.AuthorityX509 && a.State.Vouched() && a.Algorithm().PostQuantum() {
+			return MaxTotalPostQuantum
+		}
+	}
+	return MaxTotal
+}
+
 // Size is the size of a bundle, or a limit for it.
 type Size struct{ Roots, JWTKeys, Bytes int }
 

@@ -45,6 +45,7 @@ type authzAgent struct {
 
 func (*authzAgent) Revocations() (*delta.Held, <-chan struct{}) { return &delta.Held{}, nil }
 func (*authzAgent) ProxyRuns(string) func(bool)                 { return func(bool) {} }
+func (*authzAgent) CountAlgorithms(string, []string) func()     { return func() {} }
 func (*authzAgent) CountProxy(string, bool) func()              { return func() {} }
 
 func (*authzAgent) RegisterService(*grpc.ServiceDesc, any) {}

@@ -64,6 +64,8 @@ type Source interface {
 	// ProxyRuns tells members that a proxy takes calls, until gone is called for one that has not crashed. Unlike
 	// CountProxy, it is only for a proxy whose end the agent notices at once.
 	ProxyRuns(id string) (gone func(crashed bool))
+	// CountAlgorithms tells members which algorithms a proxy does not list as usable, until gone is called.
+	CountAlgorithms(id string, usable []string) (gone func())
 }
 
 type service struct {
@@ -183,6 +185,7 @@ type watcher struct {
 
 func (w *watcher) run(ctx context.Context) error {
 	defer w.source.CountProxy(w.request.SpiffeId, w.request.TakesRevocations)()
+	defer w.source.CountAlgorithms(w.request.SpiffeId, w.request.Algorithms)()
 	for ctx.Err() == nil {
 		// A proxy dials once it has the revoked authorities, and rules let callers in. Hence this order.
 		var revoked *api.Revoked

@@ -157,6 +157,8 @@ func (n *node) Revocations() (*delta.Held, <-chan struct{}) {
 	return n.held.Load(), changed
 }
 
+func (*node) CountAlgorithms(string, []string) func() { return func() {} }
+
 func (*node) CountProxy(string, bool) func() { return func() {} }
 
 func (n *node) ProxyRuns(string) func(bool) {

@@ -34,14 +34,16 @@ func authorityCommand(a *admin) *cobra.Command {
 }
 
 func authorityTable(res *adminv1.ListAuthoritiesResponse) cli.Table {
-	t := cli.Table{Header: []string{"ID", "KIND", "STATE", "UNTIL", "KEY", "UPSTREAM"}}
+	t := cli.Table{Header: []string{"ID", "KIND", "STATE", "UNTIL", "KEY", "UPSTREAM", "ALGORITHM"}}
 	t.Describe = func(i int) cli.Table { return cli.Describe(res.Authorities[i].Id, res.Authorities[i], nil) }
 	for _, a := range res.Authorities {
 		key := a.Key
 		if a.SealTerm != 0 {
 			key += " (data key " + strconv.FormatUint(uint64(a.SealTerm), 10) + ")"
 		}
-		t.Rows = append(t.Rows, []string{a.Id, a.Kind, a.State, timeCell(a.NotAfter), key, orDash(a.Upstream)})
+		t.Rows = append(t.Rows, []string{
+			a.Id, a.Kind, a.State, timeCell(a.NotAfter), key, orDash(a.Upstream), orDash(a.Algorithm),
+		})
 	}
 	return t
 }

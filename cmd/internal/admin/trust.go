@@ -79,11 +79,16 @@ To sign with that key instead, use countersign bundle activate.
 The rotation waits for a stopped agent until the agent returns or a deadline passes (--ack-deadline, --use-deadline).
 To skip the agent, name it with --ignore, here or in countersign bundle change.
 
+--algorithm changes the algorithm, which later rotations then keep. The command is refused until all members and all
+connected agents and proxies can use it. ml-dsa-65 is a preview, and needs --accept: first check the programs that
+--dry-run lists. docs/operate/algorithms.md is the guide.
+
 Under countersign dev, a rotation takes seconds: the deadlines default to 10s and 15s, and --taint is implied unless you
 give --use-deadline.`,
 		Example: `  countersign bundle rotate --watch
   countersign bundle rotate --kind jwt --watch
   countersign bundle rotate --taint --ack-deadline 10m --watch
+  countersign bundle rotate --algorithm ec-p384 --watch
   countersign bundle rotate --dry-run`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			req.AckDeadline, req.UseDeadline =
@@ -96,6 +101,13 @@ give --use-deadline.`,
 		"how long to wait for agents to acknowledge the new authority before continuing without them (0: no limit)")
 	cmd.Flags().DurationVar(&use, "use-deadline", 0,
 		"how long to wait for old SVIDs to be replaced before revoking the old authority anyway (0: no limit)")
+	cmd.Flags().StringVar(&req.Algorithm, "algorithm", "",
+		"change to ec-p256, ec-p384 or ml-dsa-65, instead of keeping the active authority's algorithm")
+	cli.ReadFlags(cmd.Flags(), cli.AsWord, "algorithm")
+	_ = cmd.RegisterFlagCompletionFunc("algorithm",
+		cobra.FixedCompletions([]string{"ec-p256", "ec-p384", "ml-dsa-65"}, cobra.ShellCompDirectiveNoFileComp))
+	cmd.Flags().BoolVar(&req.Accept, "accept", false,
+		"with --algorithm ml-dsa-65: accept that programs without support for it will fail")
 	cmd.Flags().BoolVar(&req.Taint, "taint", false,
 		"renew the old authority's SVIDs immediately, instead of at half of their lifetime")
 	cmd.Flags().BoolVar(&watch, "watch", false, "show progress until the rotation ends")
@@ -125,7 +137,11 @@ func (a *admin) rotate(cmd *cobra.Command, req *adminv1.RotateRequest, watch boo
 	}
 	a.confirm("%s. It continues automatically. To follow it, run: `countersign bundle status --kind %s --watch`",
 		started, res.Kind)
-	return a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
+	err := a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
+	if err == nil && res.Refusal != "" {
+		return errors.New(oneLine(res.Refusal))
+	}
+	return err
 }
 
 func rotationStatusCommand(a *admin) *cobra.Command {
@@ -232,7 +248,10 @@ func rollbackCommand(a *admin) *cobra.Command {
 		Use: "rollback", Short: "Undo a running rotation", Args: cobra.NoArgs,
 		Long: `Undo a running rotation. If the new authority has not started signing, it is dropped. Otherwise the old authority signs
 again, and the new one is revoked once no valid SVID depends on it. A revoked authority cannot be brought back.
-A second rollback changes nothing.`,
+A second rollback changes nothing.
+
+With --now, agents replace the new authority's SVIDs at once, and that authority is revoked after 10 seconds at the
+latest. The output names whoever is cut off. --now also hurries a rollback that is already under way.`,
 		Example: "  countersign bundle rollback\n  countersign bundle rollback --kind jwt --dry-run",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var res *adminv1.Rotation
@@ -254,6 +273,7 @@ A second rollback changes nothing.`,
 		},
 	}, behaviour{dryRun: true, strict: true})
 	kindFlag(cmd, &req.Kind, "x509")
+	cmd.Flags().BoolVar(&req.Now, "now", false, "withdraw the new authority at once, even if valid SVIDs depend on it")
 	cmd.Flags().BoolVar(&req.Force, "force", false, "roll back even if the old authority is tainted")
 	return cmd
 }

@@ -53,8 +53,11 @@ func (a *admin) printRotations(cmd *cobra.Command, res *adminv1.RotationList) er
 func rotationTable(r *adminv1.Rotation, now time.Time) (t cli.Table) {
 	add := func(name, value string) { t.Rows = append(t.Rows, []string{name + ":", value}) }
 	add("Kind", r.Kind)
+	if r.Algorithm != "" {
+		add("New algorithm", r.Algorithm)
+	}
 	if r.DryRun { // the phase and the times would be those of a rotation that does not exist
-		t.Rows = slices.Concat(t.Rows, previewRows(r), holderRows(r.Holders))
+		t.Rows = slices.Concat(t.Rows, previewRows(r), refusedRows(r), holderRows(r.Holders))
 		return t
 	}
 
@@ -108,6 +111,14 @@ func previewRows(r *adminv1.Rotation) (rows [][]string) {
 		rows = append(rows, adviceRows("Reason:", describeReason(r.Why))...)
 	}
 	return rows
+}
+
+// refusedRows names those for whom a dry run's change of the algorithm would be refused.
+func refusedRows(r *adminv1.Rotation) [][]string {
+	if r.Refusal == "" {
+		return nil
+	}
+	return gateRows(r.Gate, nil, time.Now())
 }
 
 // waitsWithoutReason reports whether a step takes long although it waits for nothing. Only the leader knows the error

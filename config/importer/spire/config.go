@@ -238,13 +238,15 @@ func (c *settings) server(s importer.Section) {
 	c.jwt(s)
 	c.rateLimits(s.Section("ratelimit"))
 	caKey := s.Text("ca_key_type")
-	if caKey != "" && caKey != "ec-p256" {
+	if caKey == "ec-p384" {
+		c.set("ca.algorithm", caKey)
+	} else if caKey != "" && caKey != "ec-p256" {
 		c.report.Note(s.Name("ca_key_type"), "the CA certificates that members create have P-256 keys")
 	}
 	if jwtKey := cmp.Or(s.Text("jwt_key_type"), caKey); strings.HasPrefix(jwtKey, "rsa") {
 		c.set("ca.jwt_algorithm", "RS256")
 	} else if jwtKey == "ec-p384" {
-		c.report.Note(s.Name("jwt_key_type"), "tokens are signed with ES256 instead of ES384")
+		c.set("ca.jwt_algorithm", "ES384")
 	}
 	var admins []map[string]string
 	for _, id := range s.Texts("admin_ids") {

@@ -133,7 +133,7 @@ func (k *ruleKeeper) readStream(ctx context.Context) error {
 	stream, err := meshv1.NewMeshClient(c.Conn).WatchRules(ctx,
 		&meshv1.WatchRulesRequest{
 			SpiffeId: a.id.String(), OnlyRevoked: !c.Inbound,
-			TakesRevocations: !c.IgnoresRevocations, ReadsStamps: true,
+			TakesRevocations: !c.IgnoresRevocations, ReadsStamps: true, Algorithms: identity.UsableAlgorithms(),
 		})
 	if err != nil {
 		return err

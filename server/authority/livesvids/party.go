@@ -77,6 +77,8 @@ type Party struct {
 	Instance string
 	// The highest bundle sequence and mark of a revocation that it says it has, even if no member has reached them.
 	ClaimedSequence, ClaimedMark uint64
+	// Proxy is the SPIFFE ID of a proxy because of which the party cannot use an algorithm.
+	Proxy string
 }
 
 // MaxUses bounds the authorities that one agent may name.

@@ -98,6 +98,8 @@ type Ledger interface {
 // Push knows the agents that are connected to this member. *push.Service implements it.
 type Push interface {
 	Parties(authority string, longest time.Duration, now time.Time) []livesvids.Party
+	// Lacking must list the connected agents and sidecars that do not say that they and their proxies can use alg.
+	Lacking(alg identity.Algorithm) []livesvids.Party
 }
 
 // Service takes censuses and serves Report of the Member API.
@@ -163,6 +165,18 @@ func (s *Service) OwnReport(kind identity.AuthorityKind, authority string) Repor
 	return r
 }
 
+// answer returns this member's report for a request.
+func (s *Service) answer(req *memberv1.ReportRequest) Report {
+	if req.Algorithm == "" {
+		return s.OwnReport(identity.AuthorityKind(req.Kind), req.Authority)
+	}
+	r := Report{Member: s.cfg.MemberID, Parties: s.cfg.Push.Lacking(identity.Algorithm(req.Algorithm))}
+	if !slices.Contains(identity.UsableAlgorithms(), req.Algorithm) {
+		r.NoKey = "the member's build does not support " + rpc.ShortText(req.Algorithm)
+	}
+	return r
+}
+
 // CheckKeyOpens returns an error if this member cannot open an authority's key, in a token or under the seal, and so
 // could not sign with it. It caches the last success.
 func (s *Service) CheckKeyOpens(a *identity.Authority) error {
@@ -186,7 +200,7 @@ func (s *Service) Report(req *memberv1.ReportRequest,
 			"kind must be %s or %s, and the ID at most %d bytes long. This is probably a bug in Countersign",
 			identity.ErrInvalid, rpc.ShortText(req.Kind), identity.AuthorityX509, identity.AuthorityJWT, rpc.MaxKeyID)
 	}
-	r := s.OwnReport(kind, req.Authority)
+	r := s.answer(req)
 	msg := &memberv1.ReportResponse{Self: &memberv1.ReportResponse_Self{
 		BundleSequence: r.Sequence, SignsUnder: r.Signs, StartedAt: api.TimeToWire(r.StartedAt),
 		Until: api.TimeToWire(r.Until), KnowsSince: api.TimeToWire(r.Since), LongestMs: r.Longest.Milliseconds(),
@@ -199,7 +213,7 @@ func (s *Service) Report(req *memberv1.ReportRequest,
 			Tells: p.ReportsUse, Svids: p.SVIDs, Until: api.TimeToWire(p.Until),
 			Version: p.Version, AckedRevision: p.Revision, Workloads: p.Workloads,
 			Hostname: p.Hostname, Address: p.Address, Instance: p.Instance,
-			ClaimedSequence: p.ClaimedSequence, ClaimedMark: p.ClaimedMark,
+			ClaimedSequence: p.ClaimedSequence, ClaimedMark: p.ClaimedMark, Proxy: p.Proxy,
 		})
 		if len(msg.Parties) == PartyChunk {
 			if err := stream.Send(msg); err != nil {
@@ -212,8 +226,7 @@ func (s *Service) Report(req *memberv1.ReportRequest,
 }
 
 // askReport asks another member.
-func (s *Service) askReport(ctx context.Context, m identity.Member, kind identity.AuthorityKind,
-	authority string) (Report, error) {
+func (s *Service) askReport(ctx context.Context, m identity.Member, req *memberv1.ReportRequest) (Report, error) {
 	r := Report{Member: m.ID}
 	report := s.cfg.Cluster.Reports()
 	if report == nil {
@@ -229,7 +242,7 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 			identity.ErrUnavailable, reportTime))
 	defer cancel()
 	began := s.cfg.Clock.Uptime()
-	stream, done, err := report(ctx, m, &memberv1.ReportRequest{Kind: string(kind), Authority: authority})
+	stream, done, err := report(ctx, m, req)
 	if err != nil {
 		skipmembers.MarkAbsent(ctx, m.ID)
 		return r, cmp.Or(context.Cause(ctx), api.FromStatus(err))
@@ -273,7 +286,7 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 				Version: rpc.ShortText(p.GetVersion()), Revision: p.GetAckedRevision(), Workloads: p.GetWorkloads(),
 				Hostname: identity.AgentName(p.GetHostname()), Address: rpc.ShortText(p.GetAddress()),
 				ClaimedSequence: p.GetClaimedSequence(), ClaimedMark: p.GetClaimedMark(),
-				Instance: rpc.ShortText(p.GetInstance()),
+				Instance: rpc.ShortText(p.GetInstance()), Proxy: rpc.ShortText(p.GetProxy()),
 			})
 		}
 	}
@@ -304,14 +317,28 @@ type Result struct {
 
 // Take asks all members in parallel about an authority of the kind. authority may be empty.
 func (s *Service) Take(ctx context.Context, kind identity.AuthorityKind, authority string) Result {
+	c := s.askAll(ctx, &memberv1.ReportRequest{Kind: string(kind), Authority: authority})
+	if kind == identity.AuthorityX509 {
+		c.LongestACME = s.longestACME()
+	}
+	return c
+}
+
+// Lacking asks all members who cannot use an algorithm. The parties are only such connected agents and sidecars, and
+// NoKey marks such a member.
+func (s *Service) Lacking(ctx context.Context, alg identity.Algorithm) Result {
+	return s.askAll(ctx, &memberv1.ReportRequest{Kind: string(identity.AuthorityX509), Algorithm: string(alg)})
+}
+
+func (s *Service) askAll(ctx context.Context, req *memberv1.ReportRequest) Result {
 	c := Result{Failed: map[string]error{}, Parties: map[string]livesvids.Party{}}
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	for _, m := range s.allMembers() {
 		wg.Go(func() {
-			r, err := s.OwnReport(kind, authority), error(nil)
+			r, err := s.answer(req), error(nil)
 			if m.ID != s.cfg.MemberID {
-				r, err = s.askReport(ctx, m, kind, authority)
+				r, err = s.askReport(ctx, m, req)
 			}
 			mu.Lock()
 			defer mu.Unlock()
@@ -330,9 +357,6 @@ func (s *Service) Take(ctx context.Context, kind identity.AuthorityKind, authori
 		}
 	}
 	c.combine()
-	if kind == identity.AuthorityX509 {
-		c.LongestACME = s.longestACME()
-	}
 	return c
 }
 

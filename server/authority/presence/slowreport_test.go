@@ -41,7 +41,8 @@ func TestReportMayBeSlowButNotSilent(t *testing.T) {
 			return &slowReport{ctx: ctx, pause: pause, left: 10}, func() {}, nil
 		}
 		synctest.Test(t, func(t *testing.T) {
-			if _, err := r.srv.askReport(t.Context(), identity.Member{ID: "m2"}, "x509", ""); !errors.Is(err, want) {
+			req := &memberv1.ReportRequest{Kind: "x509"}
+			if _, err := r.srv.askReport(t.Context(), identity.Member{ID: "m2"}, req); !errors.Is(err, want) {
 				t.Errorf("with pauses of %v: %v, want %v", pause, err, want)
 			}
 		})

@@ -38,3 +38,5 @@ func newRotor(t *testing.T, edit func(*Config)) *rotor {
 }
 
 func (*rotor) Parties(string, time.Duration, time.Time) []livesvids.Party { return nil }
+
+func (*rotor) Lacking(identity.Algorithm) []livesvids.Party { return nil }

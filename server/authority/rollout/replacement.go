@@ -198,21 +198,33 @@ func (l *List) Silent(r *Replacement) (all []Status) {
 // pinRotations is how many ordinary rotations a pin survives. Members present the keys of that many earlier roots.
 const pinRotations = 3
 
+// crossOverhead is what a cross-certificate has beyond a root: the authority key identifier.
+const crossOverhead = 33
+
 // EndingPin describes the pin that works while a signs, and no longer under its successor.
 func EndingPin(a *identity.Authority) (_ Status, ends bool) {
 	var pins []string // newest first
+	kept := 0         // how many of them the successor can present, if it has a's algorithm
+	size := len(a.Cert) + crossOverhead
 	for _, der := range a.Vouched {
 		if c, err := x509.ParseCertificate(der); err == nil { // the store has checked them
-			pins = append(pins, node.Pin(c.RawSubjectPublicKeyInfo))
+			pins = slices.Compact(append(pins, node.Pin(c.RawSubjectPublicKeyInfo)))
+		}
+		size += len(der)
+		if size <= identity.MaxVouchedBytes {
+			kept = min(len(pins), pinRotations)
 		}
 	}
-	if pins = slices.Compact(pins); len(pins) <= pinRotations {
+	if len(pins) == kept {
 		return Status{}, false
 	}
+	lasts := "a CA pin only works for three rotations, so new agents with this pin"
+	if kept < pinRotations {
+		lasts = "with ML-DSA a CA pin only works for two rotations, so new agents with this or an earlier pin"
+	}
 	return Status{
-		Holder: Holder{Kind: OldPin, Name: pins[pinRotations]}, State: CannotKnow,
-		Why: "a CA pin only works for three rotations, so new agents with this pin will reject the members once the " +
-			"new root is active",
+		Holder: Holder{Kind: OldPin, Name: pins[kept]}, State: CannotKnow,
+		Why: lasts + " will reject the members once the new root is active",
 		Todo: "wherever ca_pin still has this value, for example in a machine image, replace it with the CA pin " +
 			"from: `countersign bundle show`",
 	}, true

@@ -29,6 +29,7 @@ const (
 	OldPin     Kind = "agents with the pin"
 	Java       Kind = "servers on Java"
 	Pods       Kind = "pods of kube cluster"
+	Programs   Kind = "programs"
 	HSM        Kind = "HSM"
 	CutOff     Kind = "SVIDs"
 	Minted     Kind = "minted SVID of"

@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
+	"countersign.io/countersign/store/bundlesize"
 )
 
 // examinePartnerRoots judges by the longest-lived root, because a partner that rotates regularly has a root that
@@ -64,7 +65,7 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checks.Report) {
 		return
 	}
 	examineOwnBundle(x, s.cfg.State.Bundle())
-	examineSizes(x, all)
+	examineSizes(x, all, bundlesize.TotalBeside(s.cfg.State.Authorities()))
 	known, err := s.refreshStates(ctx)
 	if err != nil {
 		// This happens at each change of the leader. The check "members" reports a leader that is missing or silent.

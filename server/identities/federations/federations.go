@@ -40,6 +40,7 @@ type Cluster interface {
 type State interface {
 	Bundle() *identity.Bundle
 	Revision() uint64
+	Authorities() []identity.Authority
 
 	// Federations are ordered by trust domain.
 	Federations() []identity.Federation

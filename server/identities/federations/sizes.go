@@ -11,8 +11,8 @@ import (
 )
 
 // examineSizes warns before a partner's bundle outgrows its limit, or the room that the other bundles leave for it.
-func examineSizes(x *checks.Report, all []identity.Federation) {
-	limit, free := bundlesize.Largest(), bundlesize.MaxTotal
+func examineSizes(x *checks.Report, all []identity.Federation, total int) {
+	limit, free := bundlesize.Largest(), total
 	for _, f := range all {
 		free -= bundlesize.Share(&f)
 	}

@@ -8,6 +8,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store/bundlesize"
 )
 
 func TestBundleNearItsLimit(t *testing.T) {
@@ -25,7 +26,7 @@ func TestBundleNearItsLimit(t *testing.T) {
 		all[0].Bundle = &identity.FederatedBundle{X509: make([][]byte, row.roots)}
 		all[0].Bundle.X509[0] = make([]byte, row.bytes)
 		var x checks.Report
-		examineSizes(&x, all)
+		examineSizes(&x, all, bundlesize.MaxTotal)
 		var advice string
 		for _, f := range x.Findings {
 			advice += f.Todo

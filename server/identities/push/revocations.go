@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/authority/livesvids"
+	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/calls/state"
 )
 
@@ -179,8 +180,16 @@ func (s *Service) handleRevocationsAck(sess *Session, m *nodev1.RevocationsAck) 
 	}
 
 	revision := min(m.GetRevision(), s.cfg.State.Revision())
+	proxyLacks := map[identity.Algorithm]string{}
+	for _, alg := range identity.AuthorityAlgorithms() {
+		if id := m.GetProxyLacks()[string(alg)]; id != "" {
+			proxyLacks[alg] = rpc.ShortText(id)
+		}
+	}
 	sess.mu.Lock()
-	sess.enforced = enforced{revision: revision, proxies: m.GetProxies(), oldProxies: m.GetOldProxies()}
+	sess.enforced = enforced{
+		revision: revision, proxies: m.GetProxies(), oldProxies: m.GetOldProxies(), proxyLacks: proxyLacks,
+	}
 	sess.mu.Unlock()
 	s.revocations.acked.Notify()
 	return nil
@@ -191,6 +200,7 @@ type enforced struct {
 	revision   uint64
 	proxies    uint32
 	oldProxies []string
+	proxyLacks map[identity.Algorithm]string
 }
 
 func (s *Session) enforcement(revision uint64) livesvids.Enforcement {

@@ -27,6 +27,8 @@ var (
 // Session is the member's end of one Sync stream. Its mailbox merges unsent notifications, so an agent that does not
 // read costs one verdict per workload and blocks no sender.
 type Session struct {
+	lacks []identity.Algorithm // those that its Hello does not list
+
 	agentID, version string
 	hostname         string     // as an agent reports it
 	instance         string     // of an agent's process
@@ -95,6 +97,11 @@ func (s *Session) greet(hello *nodev1.Hello) {
 	s.mail.revocations = true
 	s.revocations.Digests = hello.GetRevocationDigests()
 	s.claimedMark = hello.GetHighestMark()
+	for _, alg := range identity.AuthorityAlgorithms() {
+		if !slices.Contains(hello.GetAlgorithms(), string(alg)) {
+			s.lacks = append(s.lacks, alg)
+		}
+	}
 }
 
 func (s *Session) post(f func(*mail)) {

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/authority/livesvids"
 )
@@ -72,6 +73,23 @@ func (h *hub) Parties(authority string, longest time.Duration, now time.Time) []
 	for id, d := range h.seen {
 		if len(h.byAgent[id]) == 0 {
 			out = append(out, livesvids.Party{ID: id, Seen: now.Add(d.at.Sub(steady)), Sequence: d.sequence})
+		}
+	}
+	return out
+}
+
+// Lacking lists the connected agents and sidecars that do not say that they and their proxies can use an algorithm.
+func (h *hub) Lacking(alg identity.Algorithm) (out []livesvids.Party) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for id, sessions := range h.byAgent {
+		for _, s := range sessions {
+			s.mu.Lock()
+			proxy := s.enforced.proxyLacks[alg]
+			s.mu.Unlock()
+			if proxy != "" || slices.Contains(s.lacks, alg) {
+				out = append(out, livesvids.Party{ID: id, Connected: true, Version: s.version, Proxy: proxy})
+			}
 		}
 	}
 	return out
