@@ -48,7 +48,7 @@ func TestTurningTheMeshOffTakesAValue(t *testing.T) {
 	}
 }
 
-func TestNotesTurnTheMeshOffBeforeUninstalling(t *testing.T) {
+func TestNotesNameTheCheckBeforeUninstalling(t *testing.T) {
 	type object = map[string]any
 	for _, agents := range []bool{true, false} {
 		chart, values, err := prepare(&Options{Values: object{
@@ -65,7 +65,7 @@ func TestNotesTurnTheMeshOffBeforeUninstalling(t *testing.T) {
 		var notes strings.Builder
 		err = templates.ExecuteTemplate(&notes, "countersign/templates/NOTES.txt",
 			object{"Values": values, "Chart": chart, "Release": object{"Namespace": "countersign"}})
-		if want := "1. If you use the mesh, turn it off"; err != nil || !strings.Contains(notes.String(), want) {
+		if want := "uninstall kube --check -n countersign"; err != nil || !strings.Contains(notes.String(), want) {
 			t.Errorf("with agents: %t, the notes lack %q (%v):\n%s", agents, want, err, &notes)
 		}
 	}
