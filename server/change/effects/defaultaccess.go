@@ -82,9 +82,7 @@ func (p *plan) compareDefaultAccess(old, e *identity.Entry) {
 	loss := &defaultLoss{plan: p}
 	for _, x := range affected {
 		for _, d := range p.defaultEntries(x) {
-			pods := &defaultPods{plan: p, entry: d, known: map[identity.Pattern]podChange{}}
-			loss.comparePolicies(pods)
-			loss.compareRules(pods)
+			loss.compare(d)
 		}
 	}
 	loss.report()
@@ -109,15 +107,47 @@ func (p *plan) defaultEntries(e *identity.Entry) []*identity.Entry {
 	return scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: clusters}.Entries(e)
 }
 
-func (l *defaultLoss) comparePolicies(pods *defaultPods) {
-	related, _ := l.policiesOverlapping(secret.Root, scope.PatternOf(pods.entry))
-	for _, x := range related {
+// compare notes the allows that the pods of a default entry lose, unless they have the same under their new IDs.
+func (l *defaultLoss) compare(d *identity.Entry) {
+	id, known := scope.PatternOf(d), map[identity.Pattern]shift{}
+	namedBy := func(ids identity.Pattern) shift {
+		s, ok := known[ids]
+		if !ok {
+			s, _ = l.within(shift{sel: d.Selectors, at: l.now}, d, ids)
+			known[ids] = s
+		}
+		return s
+	}
+
+	policies, _ := l.policiesOverlapping(secret.Root, id)
+	for _, x := range policies {
 		if x.Deny || l.allowPolicies.full() {
 			continue
 		}
-		if change := pods.namedBy(x.ID); change.losesID && !l.policyFollows(x, change.ids) {
+		if s := namedBy(x.ID); s.matters() && s.loses(d) && !l.policyFollows(x, s.idsAfter()) {
 			l.allowPolicies.add(x.Key(), l.seesPolicy(x))
-			l.note(pods, change)
+			l.note(id, s)
+		}
+	}
+
+	outgoing, _ := l.rulesOverlapping(id, anybody)
+	incoming, _ := l.rulesOverlapping(anybody, id)
+	for i, r := range slices.Concat(outgoing, incoming) {
+		if r.Action != identity.Allow || l.allowRules.full() {
+			continue
+		}
+		from, to := r.From, r.To
+		own := &from
+		if i >= len(outgoing) {
+			own = &to
+		}
+		s := namedBy(*own)
+		if !s.matters() || !s.has(s.before[:1], d) || !s.presentsOther() {
+			continue
+		}
+		if *own = s.idOf(s.after[0]); !l.ruleFollows(r, from, to) {
+			l.allowRules.add(ruleName(r), l.seesRule(r))
+			l.note(id, s)
 		}
 	}
 }
@@ -146,38 +176,15 @@ func (p *plan) policyFollows(x *secret.Policy, ids []identity.Pattern) bool {
 	return len(missing) == 0
 }
 
-func (l *defaultLoss) compareRules(pods *defaultPods) {
-	id := scope.PatternOf(pods.entry)
-
-	outgoing, _ := l.rulesOverlapping(id, anybody)
-	for _, r := range outgoing {
-		if change := pods.namedBy(r.From); change.presentsOther {
-			l.compareRule(pods, change, r, change.ids[0], r.To)
-		}
-	}
-
-	incoming, _ := l.rulesOverlapping(anybody, id)
-	for _, r := range incoming {
-		if change := pods.namedBy(r.To); change.presentsOther {
-			l.compareRule(pods, change, r, r.From, change.ids[0])
-		}
-	}
-}
-
-// compareRule notes an allow, unless its calls are also allowed under their new names.
-func (l *defaultLoss) compareRule(pods *defaultPods, change podChange, r *identity.Intention,
-	from, to identity.Pattern) {
-	if r.Action == identity.Allow && !l.allowRules.full() && !l.ruleFollows(r, from, to) {
-		l.allowRules.add(ruleName(r), l.seesRule(r))
-		l.note(pods, change)
-	}
-}
-
-func (l *defaultLoss) note(pods *defaultPods, change podChange) {
-	if id := scope.PatternOf(pods.entry); !slices.Contains(l.ids, id) {
+func (l *defaultLoss) note(id identity.Pattern, s shift) {
+	if !slices.Contains(l.ids, id) {
 		l.ids = append(l.ids, id)
 	}
-	l.entries = append(l.entries, without(change.entries, l.entries)...)
+	for _, e := range s.after {
+		if !slices.Contains(l.entries, e.ID) {
+			l.entries = append(l.entries, e.ID)
+		}
+	}
 }
 
 // report gives every sentence the same remedy, because an entry has only one position for the default ID.

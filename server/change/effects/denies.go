@@ -168,11 +168,7 @@ func (p *plan) onlyTakesFrom(s shift) bool {
 func (p *plan) findEscapedPolicies(s shift, had *identity.Entry, escaped *affectedRecords) {
 	// Each search narrows the workloads down, and other entries may match those that are left.
 	escapes := func(s shift, deny *secret.Policy) bool {
-		var ids []identity.Pattern
-		for _, e := range s.after {
-			ids = append(ids, s.idOf(e))
-		}
-		return s.has(s.before, had) && !s.has(s.after, had) && !p.policyFollows(deny, ids)
+		return s.loses(had) && !p.policyFollows(deny, s.idsAfter())
 	}
 	gains := func(s shift, deny *secret.Policy) bool {
 		return slices.ContainsFunc(s.after, func(e *identity.Entry) bool {

@@ -61,23 +61,17 @@ func (p *plan) examineLifetimes(e *identity.Entry) {
 // reserveID warns if an admin or downstream entry takes its SPIFFE ID from other entries that issue it today.
 func (p *plan) reserveID(e *identity.Entry) {
 	before := p.view.Before
-	reserving := slices.Concat(before.AdminEntries(e.SPIFFEID), before.DownstreamEntries(e.SPIFFEID))
-	excluded := func(o *identity.Entry) bool {
-		return slices.ContainsFunc(reserving, func(r *identity.Entry) bool {
-			return !r.Expired(p.now) && excludes(r, o)
-		})
-	}
-	reservedAlready := slices.ContainsFunc(reserving, func(r *identity.Entry) bool {
-		return !r.Expired(p.now) && !excludes(e, r)
-	})
-	if reservedAlready || !slices.Contains(before.GivenIDs(e.SPIFFEID, 1), e.SPIFFEID) {
+	if !slices.Contains(before.GivenIDs(e.SPIFFEID, 1), e.SPIFFEID) ||
+		slices.ContainsFunc(slices.Concat(before.AdminEntries(e.SPIFFEID), before.DownstreamEntries(e.SPIFFEID)),
+			func(r *identity.Entry) bool { return !r.Expired(p.now) && !excludes(e, r) }) {
 		return
 	}
 	// No index leads from an ID to its entries, but it is rare that an ID in use gains privileges.
 	all, _ := p.view.Entries("", 0)
 	var losing []string
 	for _, o := range all {
-		if o.SPIFFEID == e.SPIFFEID && !p.view.EntryChanged(o) && !o.Expired(p.now) && excludes(e, o) && !excluded(o) {
+		if o.SPIFFEID == e.SPIFFEID && !p.view.EntryChanged(o) && !o.Expired(p.now) && excludes(e, o) &&
+			reserving(before, o, o.SPIFFEID, p.now) == nil {
 			losing = append(losing, o.ID)
 		}
 	}
@@ -390,20 +384,14 @@ func widerEntries(e *identity.Entry, sharing []*identity.Entry) (ids []string) {
 func (p *plan) examineEntry(e *identity.Entry) {
 	p.examineSelectors(e)
 	p.examineCrowd(e)
-	for _, o := range p.view.AdminEntries(e.SPIFFEID) {
-		if o.ID != e.ID && !o.Expired(p.now) && !e.Power().Includes(o.Power()) {
-			p.warn(NoEffect, warning.ReservedID,
-				"this entry has no effect, because entry %s makes %s an admin, and only entries with the role %s can "+
-					"issue that ID", o.ID,
-				e.SPIFFEID, o.Power())
-			break
-		}
-	}
-	if o, ok := p.view.Downstream(e.SPIFFEID); ok && o.ID != e.ID && !e.Downstream {
-		p.warn(NoEffect, warning.ReservedID,
-			"this entry has no effect, because entry %s makes %s a downstream cluster, and only downstream entries "+
-				"can issue that ID", o.ID,
-			e.SPIFFEID)
+	switch o := reserving(p.view, e, e.SPIFFEID, p.now); {
+	case o == nil:
+	case o.Downstream && !e.Downstream:
+		p.warn(NoEffect, warning.ReservedID, "this entry has no effect, because entry %s makes %s a downstream "+
+			"cluster, and only downstream entries can issue that ID", o.ID, e.SPIFFEID)
+	default:
+		p.warn(NoEffect, warning.ReservedID, "this entry has no effect, because entry %s makes %s an admin, and only "+
+			"entries with the role %s can issue that ID", o.ID, e.SPIFFEID, o.Power())
 	}
 	p.warnOf(Caution, warning.Redundant,
 		"this entry's selectors do not restrict who gets the ID, because entry %s gives the same ID to a wider set "+

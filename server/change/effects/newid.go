@@ -23,11 +23,21 @@ type shift struct {
 	before, after []*identity.Entry
 	// revived is a withdrawn entry that becomes another one. Its ID then stands for all that the workloads had.
 	revived *identity.Entry
-	// guessed says that the workloads exist only if an unchanged entry has some in common with the changed one.
+	// guessed says that the workloads are those of an unchanged entry, which may have none that the change concerns.
 	guessed bool
 }
 
 func (s shift) idOf(e *identity.Entry) identity.Pattern { return idFor(e, s.sel) }
+
+func (s shift) idsAfter() (ids []identity.Pattern) {
+	for _, e := range s.after {
+		ids = append(ids, s.idOf(e))
+	}
+	return ids
+}
+
+// loses reports whether the workloads had the IDs of e, and no longer get them.
+func (s shift) loses(e *identity.Entry) bool { return s.has(s.before, e) && !s.has(s.after, e) }
 
 // has reports whether one of the entries gives the same IDs as e.
 func (s shift) has(entries []*identity.Entry, e *identity.Entry) bool {
@@ -41,8 +51,7 @@ func (s shift) matters() bool {
 	if len(s.before) == 0 || len(s.after) == 0 {
 		return false
 	}
-	lost := func(e *identity.Entry) bool { return !s.has(s.after, e) }
-	return s.presentsOther() || slices.ContainsFunc(s.before, lost)
+	return s.presentsOther() || slices.ContainsFunc(s.before, s.loses)
 }
 
 func (s shift) presentsOther() bool { return !s.has(s.after[:1], s.before[0]) }
@@ -85,8 +94,18 @@ func (p *plan) shiftsOf(c view.Change) (all []shift, complete bool) {
 	}
 
 	old, e, _ := view.As[identity.Entry](c)
+	for _, x := range []*identity.Entry{old, e} {
+		// A reservation that begins or ends changes the IDs of other entries' workloads, which it does not ask for.
+		first := len(all)
+		for _, sel := range p.concernedByReservation(x) {
+			addAround(&identity.Entry{Selectors: sel}, p.isDenied(x), true)
+		}
+		for i := first; i < len(all); i++ {
+			all[i].guessed = true
+		}
+	}
 	if old != nil && e != nil && givesTheSame(old, e) {
-		return nil, true
+		return all, complete
 	}
 	if old != nil {
 		isDenied := p.isDenied(old) || (old.KeepDefault != "" && slices.ContainsFunc(p.defaultEntries(old), p.isDenied))
@@ -104,6 +123,42 @@ func (p *plan) shiftsOf(c view.Change) (all []shift, complete bool) {
 		add(shift{sel: withoutWithdrawn(e.Selectors)})
 	}
 	return all, complete
+}
+
+// concernedByReservation returns the selectors of the workloads to which a lesser entry would give the ID of an admin or
+// downstream entry, which may be nil. It reads all entries, so it returns nothing if there is no deny to escape.
+func (p *plan) concernedByReservation(e *identity.Entry) (all [][]identity.Selector) {
+	if e == nil || !e.Powerful() {
+		return nil
+	}
+	if denies, _ := p.denyRules(anybody, anybody); len(denies) == 0 && !p.isDenied(e) {
+		return nil
+	}
+
+	id := identity.Pattern(e.SPIFFEID)
+	for _, o := range p.indexEntries().all {
+		givers := []*identity.Entry{o}
+		if o.KeepDefault != "" {
+			givers = append(givers, p.defaultEntries(o)...)
+		}
+		for _, g := range givers {
+			fixed, _, _ := strings.Cut(g.SPIFFEID, "{")
+			if strings.HasPrefix(e.SPIFFEID, fixed) && excludes(e, g) && identity.MayGive(g.SPIFFEID, g.Selectors, id) {
+				all = append(all, selectorsFor(g, id))
+			}
+		}
+	}
+	return all
+}
+
+// reserving returns an admin or downstream entry that keeps e from issuing an ID, or nil.
+func reserving(state entrySource, e *identity.Entry, id string, at time.Time) *identity.Entry {
+	for _, o := range slices.Concat(state.AdminEntries(id), state.DownstreamEntries(id)) {
+		if o.ID != e.ID && !o.Expired(at) && excludes(o, e) {
+			return o
+		}
+	}
+	return nil
 }
 
 func givesTheSame(a, b *identity.Entry) bool { return onlyTakes(a, b) && onlyTakes(b, a) }
@@ -167,6 +222,8 @@ func (p *plan) resolve(s shift) shift {
 type entrySource interface {
 	MatchUpTo(sel []identity.Selector, limit int) []*identity.Entry
 	KubeCluster(name string) (*identity.KubeCluster, bool)
+	AdminEntries(id string) []*identity.Entry
+	DownstreamEntries(id string) []*identity.Entry
 }
 
 // entriesOf returns the entries that issuance would use. If it has none, withheld has the withdrawn entries that keep
@@ -187,11 +244,14 @@ func (p *plan) entriesOf(state entrySource, s shift) (live, withheld []*identity
 		return nil, withheld
 	}
 
-	return defaultid.Add(live, func() *identity.Entry {
+	live = defaultid.Add(live, func() *identity.Entry {
 		if k, ok := state.KubeCluster(identity.KubeClusterOf(s.sel)); ok && k.DefaultID != "" {
 			return p.defaultEntry(k)
 		}
 		return nil
+	})
+	return slices.DeleteFunc(live, func(e *identity.Entry) bool {
+		return reserving(state, e, string(s.idOf(e)), s.at) != nil
 	}), nil
 }
 
@@ -302,4 +362,30 @@ func (p *plan) entriesNear(e *identity.Entry) []*identity.Entry {
 		}
 	}
 	return slices.Concat(same, open)
+}
+
+// idFor returns the narrowest pattern that has the IDs which an entry gives to workloads with the selectors.
+func idFor(e *identity.Entry, sel []identity.Selector) identity.Pattern {
+	return scope.PatternOf(&identity.Entry{SPIFFEID: e.SPIFFEID, Selectors: sel})
+}
+
+// selectorsFor adds to an entry's selectors those that a workload must have for the entry's template to yield an ID of
+// the pattern. For example, only the service account web gets /ns/shop/sa/web from /ns/{k8s:ns}/sa/{k8s:sa}. It draws
+// no conclusion from a path segment with several placeholders.
+func selectorsFor(e *identity.Entry, pattern identity.Pattern) []identity.Selector {
+	sel := slices.Clone(e.Selectors)
+	templates, segments := strings.Split(e.SPIFFEID, "/"), strings.Split(strings.TrimSuffix(string(pattern), "/*"), "/")
+	for i, segment := range segments[:min(len(segments), len(templates))] {
+		if strings.Count(templates[i], "{") != 1 {
+			continue
+		}
+		prefix, rest, _ := strings.Cut(templates[i], "{")
+		name, suffix, _ := strings.Cut(rest, "}")
+		if valueOf(sel, name) == "" {
+			value := strings.TrimSuffix(strings.TrimPrefix(segment, prefix), suffix)
+			sel = append(sel, identity.Selector(name+":"+value))
+		}
+	}
+	slices.Sort(sel)
+	return sel
 }

@@ -71,6 +71,10 @@ func TestSideEffectsAreRefused(t *testing.T) {
 
 		fallsBack = withDefault + web + "; policy pay/ web deny read; policy pay/ ns/* allow read;"
 		withdrawn = "entry e web k8s:ns:a," + string(identity.Withdrawn) + ",k8s:sa:b"
+
+		twoIDs    = web + "; entry f api k8s:ns:a,k8s:sa:b;"
+		heldBack  = "policy pay/ web deny read; policy pay/ api allow read;"
+		webForJob = "entry j web k8s:cluster:main,k8s:ns:ci,k8s:sa:job"
 	)
 	for _, row := range []struct {
 		stored, change string
@@ -138,6 +142,19 @@ func TestSideEffectsAreRefused(t *testing.T) {
 		{guarded + "secret pay/x; policy pay/x api allow read guarded", "-policy pay/ web", ""},
 		{guarded + "secret pay/x; secret pay/y; policy pay/x api allow read guarded", "-policy pay/ web",
 			warning.GuardRemoved},
+
+		{twoIDs + heldBack, webForJob + " reader", warning.IDChanged},
+		{twoIDs + heldBack, webForJob + " downstream", warning.IDChanged},
+		{twoIDs + heldBack + webForJob, webForJob + " reader", warning.IDChanged},
+		{twoIDs + heldBack, webForJob, ""},
+		{twoIDs + "policy pay/ web deny read", webForJob + " reader", ""},
+		{twoIDs + "rule d deny web db; rule r allow api db", webForJob + " reader", warning.IDChanged},
+		{
+			"entry e {k8s:sa} k8s:ns:a; entry f api k8s:ns:a;" + heldBack,
+			webForJob + " reader", warning.IDChanged,
+		},
+		{twoIDs + webForJob + " reader; rule d deny api db; rule r allow web db", "-entry j", warning.IDChanged},
+		{twoIDs + webForJob + " reader; rule d deny api db", "-entry j", ""},
 
 		{fallsBack, "-entry e", warning.IDChanged},
 		{fallsBack, web + " 1h", warning.IDChanged},

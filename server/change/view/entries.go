@@ -135,11 +135,16 @@ func (v *View) AllAdminEntries() []*identity.Entry {
 	return v.powersAfter(v.Before.AllAdminEntries(), func(e *identity.Entry) bool { return e.Power() != "" })
 }
 
+// DownstreamEntries returns the downstream entries with the SPIFFE ID.
+func (v *View) DownstreamEntries(id string) []*identity.Entry {
+	return v.powersAfter(v.Before.DownstreamEntries(id), func(e *identity.Entry) bool {
+		return e.SPIFFEID == id && e.Downstream
+	})
+}
+
 // Downstream returns the downstream entry with the SPIFFE ID that lasts longest.
 func (v *View) Downstream(id string) (longest *identity.Entry, ok bool) {
-	for _, e := range v.powersAfter(v.Before.DownstreamEntries(id), func(e *identity.Entry) bool {
-		return e.SPIFFEID == id && e.Downstream
-	}) {
+	for _, e := range v.DownstreamEntries(id) {
 		if longest == nil || !longest.ExpiresAt.IsZero() && !e.Expired(longest.ExpiresAt) {
 			longest = e
 		}

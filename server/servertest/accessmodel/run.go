@@ -60,7 +60,7 @@ func Run(t *testing.T, flags Flags, seeds uint64, start func(*testing.T, *Model)
 	try := func(seed uint64) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			m := newModel(t, seed)
-			kinds := []func(){m.command, m.command, m.command, m.editFile, m.editFile, m.editFile, m.incident}
+			kinds := append(slices.Repeat([]func(){m.command, m.editFile}, 3), m.incident, m.reserve)
 			if start != nil {
 				kinds = append(kinds, slices.Repeat([]func(){start(t, m)}, 4)...)
 			}
