@@ -113,7 +113,9 @@ func (l *defaultLoss) compare(d *identity.Entry) {
 	namedBy := func(ids identity.Pattern) shift {
 		s, ok := known[ids]
 		if !ok {
-			s, _ = l.within(shift{sel: d.Selectors, at: l.now}, d, ids)
+			if identity.MayGive(d.SPIFFEID, d.Selectors, ids) {
+				s = l.resolve(shift{sel: selectorsFor(d, ids), at: l.now})
+			}
 			known[ids] = s
 		}
 		return s

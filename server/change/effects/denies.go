@@ -175,11 +175,9 @@ func (p *plan) findEscapedPolicies(s shift, had *identity.Entry, escaped *affect
 			related, complete := p.policiesOverlapping(deny.Prefix, s.idOf(e))
 			return !complete || slices.ContainsFunc(related, func(allow *secret.Policy) bool {
 				held := p.heldBack(deny, allow)
-				if held == nil {
-					return false
-				}
-				allowed, ok := p.within(s, e, allow.ID)
-				return ok && allowed.has(allowed.after, e) && escapes(allowed, held)
+				return held != nil && slices.ContainsFunc(p.within(s, e, allow.ID), func(allowed shift) bool {
+					return allowed.has(allowed.after, e) && escapes(allowed, held)
+				})
 			})
 		})
 	}
@@ -190,9 +188,10 @@ func (p *plan) findEscapedPolicies(s shift, had *identity.Entry, escaped *affect
 		if escaped.full() {
 			return
 		}
-		named, ok := p.within(s, had, x.ID)
-		if ok && escapes(named, x) && (!p.onlyTakesFrom(named) || gains(named, x)) {
-			escaped.add(x.Key(), p.seesPolicy(x))
+		for _, named := range p.within(s, had, x.ID) {
+			if escapes(named, x) && (!p.onlyTakesFrom(named) || gains(named, x)) {
+				escaped.add(x.Key(), p.seesPolicy(x))
+			}
 		}
 	}
 }
@@ -218,26 +217,28 @@ func (p *plan) findEscapedRules(s shift, escaped *affectedRecords) {
 	escaped.unsearched = escaped.unsearched || !allOutgoing || !allIncoming
 
 	for i, r := range slices.Concat(outgoing, incoming) {
-		if escaped.full() || r.Expired(s.at) {
-			continue
+		if escaped.full() {
+			return
 		}
 		own, other := r.From, r.To
 		if i >= len(outgoing) {
 			own, other = r.To, r.From
 		}
-		ours, ok := p.presentedIn(s, own)
-		if !ok {
-			continue
-		}
-		// The other end of a call may get another ID by the same changes.
-		for _, theirs := range append(p.presentedBy(other, s.at), callEnd{id: other}) {
-			from, to := ours, theirs
-			if i >= len(outgoing) {
-				from, to = theirs, ours
-			}
-			if !p.ruleFollows(r, from.id, to.id) && (!p.onlyTakesFrom(*ours.shift) || p.gainsCalls(r, from, to, s.at)) {
-				escaped.add(ruleName(r), p.seesRule(r))
-				break
+		for _, ours := range p.presentedIn(s, own) {
+			// The other end of a call may get another ID by the same changes.
+			for _, theirs := range append(p.presentedBy(other, ours.shift.at), callEnd{id: other}) {
+				from, to, at := ours, theirs, ours.shift.at
+				if i >= len(outgoing) {
+					from, to = theirs, ours
+				}
+				if theirs.shift != nil {
+					at = theirs.shift.at // which is no earlier
+				}
+				if !r.Expired(at) && !p.ruleFollows(r, from.id, to.id) &&
+					(!p.onlyTakesFrom(*ours.shift) || p.gainsCalls(r, from, to, at)) {
+					escaped.add(ruleName(r), p.seesRule(r))
+					break
+				}
 			}
 		}
 	}
@@ -250,12 +251,13 @@ type callEnd struct {
 }
 
 // presentedIn returns those workloads of a shift that have presented an ID of the pattern, and now present another.
-func (p *plan) presentedIn(s shift, ids identity.Pattern) (callEnd, bool) {
-	named, ok := p.within(s, s.before[0], ids)
-	if !ok || !named.presentsOther() || !named.has(named.before[:1], s.before[0]) {
-		return callEnd{}, false
+func (p *plan) presentedIn(s shift, ids identity.Pattern) (all []callEnd) {
+	for _, named := range p.within(s, s.before[0], ids) {
+		if named.presentsOther() && named.has(named.before[:1], s.before[0]) {
+			all = append(all, callEnd{named.idOf(named.after[0]), &named})
+		}
 	}
-	return callEnd{named.idOf(named.after[0]), &named}, true
+	return all
 }
 
 // presentedBy is presentedIn for the shifts of all the view's changes.
@@ -278,8 +280,10 @@ func (p *plan) presentedBy(ids identity.Pattern, at time.Time) (all []callEnd) {
 		if at.After(s.at) {
 			s.at = at
 		}
-		if end, ok := p.presentedIn(s, ids); ok && !seen[end.id] && !ids.Matches(string(end.id)) {
-			all, seen[end.id] = append(all, end), true
+		for _, end := range p.presentedIn(s, ids) {
+			if !seen[end.id] && !ids.Matches(string(end.id)) {
+				all, seen[end.id] = append(all, end), true
+			}
 		}
 	}
 	return all
@@ -289,12 +293,11 @@ func (p *plan) presentedBy(ids identity.Pattern, at time.Time) (all []callEnd) {
 func (p *plan) gainsCalls(deny *identity.Intention, from, to callEnd, at time.Time) bool {
 	// An allow may be for only some of the workloads, which other entries may match.
 	reaches := func(end callEnd, ids identity.Pattern) bool {
-		if end.shift == nil {
-			return true
-		}
-		allowed, ok := p.within(*end.shift, end.shift.after[0], ids)
-		return ok && allowed.presentsOther() && allowed.has(allowed.after[:1], end.shift.after[0]) &&
-			allowed.has(allowed.before[:1], end.shift.before[0])
+		s := end.shift
+		return s == nil || slices.ContainsFunc(p.within(*s, s.after[0], ids), func(allowed shift) bool {
+			return !deny.Expired(allowed.at) && allowed.presentsOther() && allowed.has(allowed.after[:1], s.after[0]) &&
+				allowed.has(allowed.before[:1], s.before[0])
+		})
 	}
 
 	moved := *deny

@@ -60,6 +60,7 @@ func (s shift) presentsOther() bool { return !s.has(s.after[:1], s.before[0]) }
 func (p *plan) shiftsOf(c view.Change) (all []shift, complete bool) {
 	complete = true
 	add := func(s shift) {
+		s.at = p.now
 		for _, s.sel = range p.inClusters(s.sel) {
 			all = append(all, p.overTime(s)...)
 		}
@@ -125,8 +126,8 @@ func (p *plan) shiftsOf(c view.Change) (all []shift, complete bool) {
 	return all, complete
 }
 
-// concernedByReservation returns the selectors of the workloads to which a lesser entry would give the ID of an admin or
-// downstream entry, which may be nil. It reads all entries, so it returns nothing if there is no deny to escape.
+// concernedByReservation returns the selectors of the workloads to which a lesser entry would give the ID of an admin
+// or downstream entry, which may be nil. It reads all entries, so it returns nothing if there is no deny to escape.
 func (p *plan) concernedByReservation(e *identity.Entry) (all [][]identity.Selector) {
 	if e == nil || !e.Powerful() {
 		return nil
@@ -188,11 +189,11 @@ func (p *plan) inClusters(sel []identity.Selector) (all [][]identity.Selector) {
 	return all
 }
 
-// overTime returns the shifts of some workloads that matter: now, and whenever one of their entries expires.
+// overTime returns the shifts of some workloads that matter: at s.at, and whenever one of their entries expires later.
 func (p *plan) overTime(s shift) (all []shift) {
-	times := []time.Time{p.now}
+	times := []time.Time{s.at}
 	for _, e := range slices.Concat(p.view.Before.MatchUpTo(s.sel, maxMatched), p.view.MatchUpTo(s.sel, maxMatched)) {
-		if e.ExpiresAt.After(p.now) && !slices.ContainsFunc(times, e.ExpiresAt.Equal) {
+		if e.ExpiresAt.After(s.at) && !slices.ContainsFunc(times, e.ExpiresAt.Equal) {
 			times = append(times, e.ExpiresAt)
 		}
 	}
@@ -259,14 +260,14 @@ func (p *plan) defaultEntry(k *identity.KubeCluster) *identity.Entry {
 	return &identity.Entry{ID: identity.DefaultEntryID(k.Name), SPIFFEID: p.cfg.TrustDomain.IDString() + k.DefaultID}
 }
 
-// within returns the shift of those workloads to which an entry gives an ID of the pattern, if that matters.
-func (p *plan) within(s shift, e *identity.Entry, ids identity.Pattern) (shift, bool) {
+// within returns the shifts that matter of those workloads to which an entry gives an ID of the pattern. Further
+// entries may match them, and hide a shift until they expire.
+func (p *plan) within(s shift, e *identity.Entry, ids identity.Pattern) []shift {
 	if !identity.MayGive(e.SPIFFEID, s.sel, ids) {
-		return s, false
+		return nil
 	}
 	s.sel = selectorsFor(&identity.Entry{SPIFFEID: e.SPIFFEID, Selectors: s.sel}, ids)
-	s = p.resolve(s)
-	return s, s.matters()
+	return p.overTime(s)
 }
 
 // isDenied reports whether a deny may apply to the IDs of an entry, but not to all others.

@@ -82,6 +82,10 @@ func TestSideEffectsAreRefused(t *testing.T) {
 	}{
 		{denied, web, warning.DefaultIDLost},
 		{denied, web + " last", warning.DefaultIDLost},
+		{denied + web + " 1h", "entry f api k8s:ns:a", warning.DefaultIDLost},
+		{denied + web, "entry f api k8s:ns:a", ""},
+		{withDefault + web + " 1h; rule d deny ns/a/sa/b db 30m", "entry f api k8s:ns:a", ""},
+		{withDefault + web + " 1h; policy pay/ ns/a/sa/b deny read", "entry f api k8s:ns:a", warning.DefaultIDLost},
 		{denied, web + " first", ""},
 		{denied + "rule f deny web db", web, ""},
 		{denied + web + " first", web, warning.DefaultIDLost},
