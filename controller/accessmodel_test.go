@@ -47,6 +47,15 @@ func TestAccessModel(t *testing.T) {
 			w.create(pod)
 		}
 		w.restart()
+
+		// Random steps rarely leave a denied ID on pods that no other entry matches, which checkNewPods needs.
+		m.Try(accessmodel.Change{Text: "deny /t/*", Do: func(...string) error {
+			_, err := m.Local.SetSecretPolicy(t.Context(), &adminv1.SecretPolicy{
+				Prefix: "shop/", Id: world.SecretsTD + "/t/*", Deny: true,
+			})
+			return err
+		}})
+		w.reconcile(w.editSPIFFEID())
 		return w.step
 	})
 }
@@ -62,10 +71,14 @@ func modelPods() (all []*corev1.Pod) {
 }
 
 func (w *modelWorld) step() {
-	text := accessmodel.Pick(w.m, w.editIdentity, w.editSPIFFEID, w.editSPIFFEID, func() string {
+	w.reconcile(accessmodel.Pick(w.m, w.editIdentity, w.editSPIFFEID, w.editSPIFFEID, func() string {
 		w.restart()
 		return "restart the controller"
-	})()
+	})())
+}
+
+// reconcile lets the controller follow the edit that the text describes, and checks the result.
+func (w *modelWorld) reconcile(text string) {
 	w.m.Try(accessmodel.Change{
 		Text: text, Put: slices.Concat(w.identityAsks, w.spiffeAsks), InFull: true, ByOwner: true,
 		Do: func(...string) error {

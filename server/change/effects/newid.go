@@ -331,8 +331,15 @@ func (p *plan) indexEntries() *entryIndex {
 			x.all = append(x.all, old)
 		}
 	}
-	x.all = slices.DeleteFunc(x.all, func(e *identity.Entry) bool { return e.Expired(p.now) || isWithdrawn(e) })
-	for _, e := range x.all {
+	x.all = slices.DeleteFunc(x.all, func(e *identity.Entry) bool {
+		return e.Expired(p.now) || (isWithdrawn(e) && e.KeepDefault == "")
+	})
+	for i, e := range x.all {
+		if isWithdrawn(e) { // its pods fall back to the default ID, although those around them may not
+			kept := *e
+			kept.Selectors = withoutWithdrawn(e.Selectors)
+			e, x.all[i] = &kept, &kept
+		}
 		for _, s := range e.Selectors {
 			x.having[s] = append(x.having[s], e)
 		}

@@ -164,6 +164,10 @@ func TestSideEffectsAreRefused(t *testing.T) {
 		{fallsBack, web + " 1h", warning.IDChanged},
 		{fallsBack, web + ",k8s:node-name:n", warning.IDChanged},
 		{fallsBack, withdrawn, ""},
+		{
+			fallsBack + "entry k api k8s:node-name:n,k8s:ns:a," + string(identity.Withdrawn) + " last",
+			withdrawn, warning.IDChanged,
+		},
 		{fallsBack + "policy pay/ ns/a/* deny read", "-entry e", ""},
 		{fallsBack + "entry f api k8s:ns:a", "-entry e", ""},
 		{withDefault + web + "; policy pay/ web deny read", "-entry e", ""},
