@@ -101,7 +101,6 @@ type Config struct {
 	// holds the members and roots, and an agent with other evidence keeps only those in it.
 	KeyFile  string
 	KeyType  KeyType // of workloads' keys; empty: KeyP256
-	KubeNode string  // told to members, informational
 	Version  string  // told to members, informational
 	Hostname string  // told to members, informational
 	Log      *slog.Logger
@@ -260,7 +259,7 @@ func (a *Agent) wire() {
 		Sidecar: cfg.Pod != nil, Persist: a.dir != nil, Clock: &a.clock, Compromised: &a.compromised,
 	})
 	toMembers := link.Config{
-		Servers: cfg.Servers, Version: cfg.Version, KubeNode: cfg.KubeNode, Log: a.log, Tracer: cfg.Tracer,
+		Servers: cfg.Servers, Version: cfg.Version, Log: a.log, Tracer: cfg.Tracer,
 		Dial: cfg.Dial, Anchors: a.sessionAnchors, Own: a.own.Load, UntilFirstLoss: a.cache.UntilFirstLoss,
 		Compromised: &a.compromised, Hostname: cfg.Hostname, Instance: cfg.Instance,
 		RevocationDigests: a.relay.RevocationDigests,

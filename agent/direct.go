@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
-	"net"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -22,20 +20,15 @@ import (
 	"countersign.io/countersign/internal/network/failover"
 )
 
-// DirectConfig is for a workload that has no agent beside it and asks a member itself. Servers, Token and one of Pin,
-// Bundle and Roots are mandatory. Its functions must be safe for concurrent use, because several members may be tried
-// at once.
+// DirectConfig is for a workload that has no agent beside it and asks a member itself. Servers, Token and one of Pin
+// and Roots are mandatory. The trust domain is that of the member that they vouch for. The functions must be safe for
+// concurrent use, because several members may be tried at once.
 type DirectConfig struct {
-	TrustDomain spiffeid.TrustDomain // zero: that of the member that Pin or Bundle vouches for
-	Servers     []string             // host:port
-	Pin         string               // sha256:HEX of the root's SubjectPublicKeyInfo
-	Bundle      *identity.Bundle
-	Roots       func() ([][]byte, error) // as in Config
-	Revoked     func() ([][]byte, error) // as in Config
-	Token       []byte                   // the pod's own service account token, bound to the cluster's audience
-	KeyType     KeyType
-	Log         *slog.Logger
-	Dial        func(ctx context.Context, address string) (net.Conn, error) // nil: TCP
+	Servers []string                 // host:port
+	Pin     string                   // sha256:HEX of the root's SubjectPublicKeyInfo
+	Roots   func() ([][]byte, error) // as in Config
+	Revoked func() ([][]byte, error) // as in Config
+	Token   []byte                   // the pod's own service account token, bound to the cluster's audience
 }
 
 // Direct asks the members in turn for the X.509-SVIDs of the token's pod, with a locally generated key. It verifies the
@@ -43,9 +36,8 @@ type DirectConfig struct {
 // no member answers, and ErrInvalid for a bad configuration.
 func Direct(ctx context.Context, cfg DirectConfig) (*identity.Update, error) {
 	var out *identity.Update
-	err := direct(ctx, cfg, func(ctx context.Context, c workloadv1.WorkloadClient, kt KeyType,
-		td spiffeid.TrustDomain) error {
-		key, err := kt.makePair()
+	err := direct(ctx, cfg, func(ctx context.Context, c workloadv1.WorkloadClient, td spiffeid.TrustDomain) error {
+		key, err := KeyP256.makePair()
 		if err != nil {
 			return err
 		}
@@ -87,15 +79,13 @@ func Direct(ctx context.Context, cfg DirectConfig) (*identity.Update, error) {
 // DirectJWT asks the members in turn for JWT-SVIDs of the pod that the token names: of the identity id, or of all if id
 // is zero. Errors are as those of Direct.
 func DirectJWT(ctx context.Context, cfg DirectConfig, audience []string,
-	id spiffeid.ID) ([]identity.JWTSVID, *identity.Bundle, error) {
+	id spiffeid.ID) ([]identity.JWTSVID, error) {
 	audience, err := canonicalAudiences(audience)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	var out jwtAnswer
-	var bundle *identity.Bundle
-	err = direct(ctx, cfg, func(ctx context.Context, c workloadv1.WorkloadClient, _ KeyType,
-		td spiffeid.TrustDomain) error {
+	err = direct(ctx, cfg, func(ctx context.Context, c workloadv1.WorkloadClient, td spiffeid.TrustDomain) error {
 		req := &workloadv1.IssueJWTRequest{Evidence: &workloadv1.Evidence{Token: string(cfg.Token)}, Audience: audience}
 		if !id.IsZero() {
 			req.SpiffeId = id.String()
@@ -112,16 +102,16 @@ func DirectJWT(ctx context.Context, cfg DirectConfig, audience []string,
 		if err != nil {
 			return err
 		}
-		out, bundle = got, t.All[t.Domain]
+		out = got
 		if got.misdated {
 			return errMisdated
 		}
 		return nil
 	})
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
-	return out.svids, bundle, nil
+	return out.svids, nil
 }
 
 // trustFromAnswer takes the bundle in an answer to a caller without a certificate. It came from a member that the pin
@@ -146,7 +136,7 @@ func trustFromAnswer(b *workloadv1.Bundle, td spiffeid.TrustDomain,
 }
 
 // question is one call to a verified member of the trust domain td.
-type question func(ctx context.Context, c workloadv1.WorkloadClient, kt KeyType, td spiffeid.TrustDomain) error
+type question func(ctx context.Context, c workloadv1.WorkloadClient, td spiffeid.TrustDomain) error
 
 func direct(ctx context.Context, cfg DirectConfig, ask question) error {
 	if len(cfg.Token) == 0 || len(cfg.Token) > identity.MaxTokenBytes {
@@ -155,9 +145,7 @@ func direct(ctx context.Context, cfg DirectConfig, ask question) error {
 	}
 	// An agent that is never run provides the configuration checks, the dialling and the verification of members.
 	a, err := New(Config{
-		TrustDomain: cfg.TrustDomain, Servers: cfg.Servers, Pin: cfg.Pin, Bundle: cfg.Bundle, Roots: cfg.Roots,
-		Revoked: cfg.Revoked, KeyType: cfg.KeyType,
-		Credential: KubeToken("", nil), Log: cfg.Log, Dial: cfg.Dial,
+		Servers: cfg.Servers, Pin: cfg.Pin, Roots: cfg.Roots, Revoked: cfg.Revoked, Credential: KubeToken("", nil),
 	})
 	if err != nil {
 		return fmt.Errorf("asking a member directly: %w", err)
@@ -183,7 +171,7 @@ func (a *Agent) askDirect(ctx context.Context, token []byte, ask question) error
 		defer cancel()
 		member, err := x509svid.IDFromCert(conn.Peer)
 		if err == nil {
-			err = ask(ctx, workloadv1.NewWorkloadClient(conn), a.cfg.KeyType, member.TrustDomain())
+			err = ask(ctx, workloadv1.NewWorkloadClient(conn), member.TrustDomain())
 		}
 		if err == nil {
 			return nil

@@ -35,9 +35,9 @@ func TestDirect(t *testing.T) {
 		!samePublic(leaf, must(x509.ParsePKCS8PrivateKey(u.SVIDs[0].Key))) {
 		t.Errorf("got %+v", u)
 	}
-	jwts, bundle, err := DirectJWT(t.Context(), c.direct("pod"), []string{"db"}, spiffeid.ID{})
-	if err != nil || len(jwts) != 1 || bundle.TrustDomain != td {
-		t.Errorf("got %v, %v, %v", jwts, bundle, err)
+	jwts, err := DirectJWT(t.Context(), c.direct("pod"), []string{"db"}, spiffeid.ID{})
+	if err != nil || len(jwts) != 1 {
+		t.Errorf("DirectJWT = %v, %v, want one JWT-SVID", jwts, err)
 	}
 	c.locked(func() {
 		if c.attested != 0 {
@@ -62,13 +62,9 @@ func TestDirectRefuses(t *testing.T) {
 		"no pin":        {func(cfg *DirectConfig) { cfg.Pin = "" }, identity.ErrInvalid},
 		"no servers":    {func(cfg *DirectConfig) { cfg.Servers = nil }, identity.ErrInvalid},
 		"another's pin": {func(cfg *DirectConfig) { cfg.Pin = agenttest.NewCA().Pin() }, identity.ErrUnavailable},
-		"another's name": {func(cfg *DirectConfig) {
-			cfg.TrustDomain = spiffeid.RequireTrustDomainFromString("other.org")
-		}, identity.ErrUnavailable},
 		"nobody there": {
 			func(cfg *DirectConfig) { cfg.Servers = []string{stopped.addr} }, identity.ErrUnavailable,
 		},
-		"another key type":   {func(cfg *DirectConfig) { cfg.KeyType = "dsa" }, identity.ErrInvalid},
 		"by another's token": {func(cfg *DirectConfig) { cfg.Token = []byte("poison") }, identity.ErrInvalid},
 	} {
 		cfg := c.direct("pod")
@@ -79,11 +75,11 @@ func TestDirectRefuses(t *testing.T) {
 		if name == "by another's token" {
 			continue
 		}
-		if _, _, err := DirectJWT(t.Context(), cfg, []string{"db"}, spiffeid.ID{}); !errors.Is(err, tt.want) {
+		if _, err := DirectJWT(t.Context(), cfg, []string{"db"}, spiffeid.ID{}); !errors.Is(err, tt.want) {
 			t.Errorf("%s, JWT: %v", name, err)
 		}
 	}
-	if _, _, err := DirectJWT(t.Context(), c.direct("pod"), nil, spiffeid.ID{}); !errors.Is(err, identity.ErrInvalid) {
+	if _, err := DirectJWT(t.Context(), c.direct("pod"), nil, spiffeid.ID{}); !errors.Is(err, identity.ErrInvalid) {
 		t.Errorf("no audience: %v", err)
 	}
 	if n := asked(c, "pod"); n != 0 {
@@ -119,7 +115,7 @@ func TestDirectVerifiesAnswers(t *testing.T) {
 	c.badJWT = func(s *workloadv1.JWTSVID) {
 		s.Token = agenttest.NewCA().Token(s.SpiffeId, []string{"db"}, time.Minute)
 	}
-	if _, _, err := DirectJWT(t.Context(), c.direct("pod"), []string{"db"}, spiffeid.ID{}); !errors.Is(err,
+	if _, err := DirectJWT(t.Context(), c.direct("pod"), []string{"db"}, spiffeid.ID{}); !errors.Is(err,
 		fault.ErrBadResponse) {
 		t.Errorf("a JWT by another key: %v", err)
 	}

@@ -29,7 +29,7 @@ func TestFailoverOfDirect(t *testing.T) {
 		MovesOn: []failovertest.Fault{failovertest.Hung, failovertest.Unavailable, failovertest.WrongClock},
 		Ask: func(t *testing.T, c *failovertest.Cluster) error {
 			return agentAt(c).askDirect(t.Context(), []byte("token"),
-				func(ctx context.Context, client workloadv1.WorkloadClient, _ KeyType, _ spiffeid.TrustDomain) error {
+				func(ctx context.Context, client workloadv1.WorkloadClient, _ spiffeid.TrustDomain) error {
 					_, err := client.IssueJWT(ctx, &workloadv1.IssueJWTRequest{})
 					return api.FromStatus(err)
 				})

@@ -250,7 +250,7 @@ func TestDirectAtAFastClock(t *testing.T) {
 			want = identity.ErrUnauthenticated
 		}
 		_, x509Err := Direct(t.Context(), c.direct("job"))
-		_, _, jwtErr := DirectJWT(t.Context(), c.direct("job"), []string{"db"}, spiffeid.ID{})
+		_, jwtErr := DirectJWT(t.Context(), c.direct("job"), []string{"db"}, spiffeid.ID{})
 		for _, err := range []error{x509Err, jwtErr} {
 			if !errors.Is(err, want) || errors.Is(err, identity.ErrUnavailable) {
 				t.Errorf("members that refuse %v: %v", late, err)

@@ -20,7 +20,7 @@ func TestPublishedRoots(t *testing.T) {
 	var fault error
 	read := 0
 	cfg := c.direct("pod")
-	cfg.Pin, cfg.TrustDomain = "", td
+	cfg.Pin = ""
 	cfg.Roots = func() ([][]byte, error) { read++; return roots, fault }
 	for _, row := range []struct {
 		name  string
@@ -55,7 +55,7 @@ func TestAgentByPublishedRoots(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
 	cfg := c.config()
-	cfg.Pin, cfg.TrustDomain = "", td
+	cfg.Pin = ""
 	cfg.Roots = func() ([][]byte, error) { return [][]byte{c.ca.Root.Raw}, nil }
 	a, err := New(cfg)
 	if err != nil {

@@ -13,10 +13,9 @@ import (
 // Claims are the unverified claims of a service account token; a member verifies them. The agent uses them to refuse a
 // wrong token before it leaves the node, and to explain why. Missing claims are empty.
 type Claims struct {
-	Audience                                      []string
-	PodUID, PodName, Namespace, ServiceAccountUID string
-	ServiceAccount                                string
-	ValidFrom, ExpiresAt                          time.Time
+	Audience                                   []string
+	PodUID, PodName, Namespace, ServiceAccount string
+	ValidFrom, ExpiresAt                       time.Time
 }
 
 // ReadClaims reads a service account token (a compact JWS, RFC 7515 section 7.1). Errors wrap
@@ -44,7 +43,7 @@ func ReadClaims(token []byte) (Claims, error) {
 	}
 	_ = json.Unmarshal(kube["namespace"], &out.Namespace) // empty where it is not a string
 	out.PodName, out.PodUID = objectOf(kube["pod"])
-	out.ServiceAccount, out.ServiceAccountUID = objectOf(kube["serviceaccount"])
+	out.ServiceAccount, _ = objectOf(kube["serviceaccount"])
 	if out.PodUID == "" {
 		return Claims{}, badToken("the token is not bound to a pod")
 	}

@@ -155,9 +155,6 @@ func (p *Peer) openPIDFD() error {
 // PID is the caller's process ID, for logs: to act on it, use the other methods.
 func (p *Peer) PID() int { return p.pid }
 
-// UID is the effective user ID that the caller had when it connected, in the agent's user namespace.
-func (p *Peer) UID() uint32 { return p.uid }
-
 // Alive reports an error wrapping ErrPeerChanged once the caller has exited, reaped or not. It costs one
 // system call.
 func (p *Peer) Alive() error {

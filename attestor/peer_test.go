@@ -54,8 +54,8 @@ func TestPeer(t *testing.T) {
 		}
 		t.Run(way+"/is the process that connected", func(t *testing.T) {
 			c, p := newPeer(t)
-			if p.PID() != c.cmd.Process.Pid || p.UID() != uint32(os.Geteuid()) || p.gid != uint32(os.Getegid()) {
-				t.Errorf("got PID %d, user %d, group %d", p.PID(), p.UID(), p.gid)
+			if p.PID() != c.cmd.Process.Pid || p.uid != uint32(os.Geteuid()) || p.gid != uint32(os.Getegid()) {
+				t.Errorf("got PID %d, user %d, group %d", p.PID(), p.uid, p.gid)
 			}
 			if err := errors.Join(p.Alive(), p.Unchanged()); err != nil {
 				t.Error(err)

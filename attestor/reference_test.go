@@ -20,8 +20,8 @@ func TestPeerFromPID(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer p.Close()
-	if err := p.SameUser(); err != nil || p.UID() != uint32(os.Geteuid()) || !p.SharesPIDs() {
-		t.Errorf("user %d, same PIDs %v: %v", p.UID(), p.SharesPIDs(), err)
+	if err := p.SameUser(); err != nil || p.uid != uint32(os.Geteuid()) || !p.SharesPIDs() {
+		t.Errorf("user %d, same PIDs %v: %v", p.uid, p.SharesPIDs(), err)
 	}
 	p.uid++
 	if err := p.SameUser(); !errors.Is(err, ErrPeerChanged) {

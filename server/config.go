@@ -2,7 +2,6 @@ package server
 
 import (
 	"context"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
@@ -107,7 +106,6 @@ type Authorities struct {
 
 	Upstream     authority.Upstream
 	Rotating     authority.Rotating
-	RootSettle   time.Duration
 	Settle       time.Duration
 	PublishAhead func(identity.AuthorityKind) time.Duration
 	Uploaded     func(keyID string) (time.Duration, error)
@@ -133,15 +131,13 @@ type Ports struct {
 
 // Issuing holds the settings for agents and workloads. Only Pods and Verifier are required.
 type Issuing struct {
-	Pods               Pods
-	Verifier           *kube.Verifier // the one behind Pods, which Run runs
-	X509TTL, JWTTTL    time.Duration  // the CA's default lifetimes; 0: the defaults of package identity
-	X509PopRoots       *x509.CertPool // see admission.Config
-	X509PopKubeCluster string
-	ForgetAgentsAfter  time.Duration // see presence.Config
-	MeshCluster        string        // see directory.Config
-	WIT                bool          // sign WIT-SVIDs
-	MaxSecretTTL       time.Duration // see secrets.Config
+	Pods              Pods
+	Verifier          *kube.Verifier // the one behind Pods, which Run runs
+	X509TTL, JWTTTL   time.Duration  // the CA's default lifetimes; 0: the defaults of package identity
+	ForgetAgentsAfter time.Duration  // see presence.Config
+	MeshCluster       string         // see directory.Config
+	WIT               bool           // sign WIT-SVIDs
+	MaxSecretTTL      time.Duration  // see secrets.Config
 }
 
 // Disk gives access to what this member stores outside the replicated state.

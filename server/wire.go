@@ -1,7 +1,6 @@
 package server
 
 import (
-	"cmp"
 	"context"
 	"crypto"
 	"crypto/x509"
@@ -76,7 +75,6 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		ReadBarrier: cluster.ReadBarrier, TrustDomain: c.TrustDomain, Now: c.Now,
 	}))
 	s.providers = providers.New(demand(m, providers.Config{
-		MemberID:    c.MemberID,
 		TrustDomain: c.TrustDomain, Store: c.State, State: c.State, Verifier: c.Verifier, Log: c.Log,
 		Writes: writes,
 	}))
@@ -149,7 +147,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Access: s.access,
 		Issuer: s.issuance, Ledger: s.ledger, Ready: s.Ready,
 		KeepsAgents: s.keepsAgents,
-		Verifiers:   s.nodeVerifiers(), X509PopRoots: c.X509PopRoots, X509PopKubeCluster: c.X509PopKubeCluster,
+		Verifiers:   s.nodeVerifiers(),
 		ReadBarrier: cluster.ReadBarrier,
 	}))
 	s.losses = dataloss.New(demand(m, dataloss.Config{
@@ -325,8 +323,8 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 			PublishAhead: c.Authority.PublishAhead, Uploaded: c.Authority.Uploaded, Settle: c.Authority.Settle,
 			ACME: s.accounts.Uses, SPIRELacks: s.migration.Lacks, Holders: s.rollout,
 		})),
-		Upstream: c.Authority.Upstream, Rotating: c.Authority.Rotating, RootSettle: c.Authority.RootSettle,
-		Probes: c.Probes.Monitor, Names: c.Authority.Names, Health: cluster.Health,
+		Upstream: c.Authority.Upstream, Rotating: c.Authority.Rotating,
+		Probes: c.Probes.Monitor, Names: c.Authority.Names,
 	}))
 	return err
 }
@@ -348,7 +346,7 @@ func (s *Server) machineRoots() (roots *x509.CertPool) {
 			roots = pop.Roots
 		}
 	}
-	return cmp.Or(s.cfg.X509PopRoots, roots)
+	return roots
 }
 
 // These aliases let one struct embed several services.

@@ -164,14 +164,8 @@ func (a *applier) updateACMEAccount(d *acmeData) (any, error) {
 }
 
 // RekeyACMEAccount replaces the binding key of an account. Unless keepClients is set, it also removes the account's
-// clients and begins a new Since.
-func (w *Writer) RekeyACMEAccount(ctx context.Context, name string, b identity.ACMEBinding,
-	keepClients bool) (identity.ACMEAccount, error) {
-	return w.RekeyACMEAccountAt(ctx, name, b, keepClients, time.Time{})
-}
-
-// RekeyACMEAccountAt is RekeyACMEAccount, for which the places of the clients that are silent at that time are free.
-func (w *Writer) RekeyACMEAccountAt(ctx context.Context, name string, b identity.ACMEBinding, keepClients bool,
+// clients and begins a new Since. The places of the clients that are silent at that time are free.
+func (w *Writer) RekeyACMEAccount(ctx context.Context, name string, b identity.ACMEBinding, keepClients bool,
 	now time.Time) (identity.ACMEAccount, error) {
 	return w.proposeACME(ctx, rekeyACMEAccount, now, acmeData{Name: name, Binding: b, KeepClients: keepClients})
 }

@@ -39,7 +39,7 @@ func (f acmeFixture) account() *identity.ACMEAccount {
 
 func (f acmeFixture) rekey(at time.Time) error {
 	b := identity.ACMEBinding{KeyID: "K", SealedKey: sealedACMEKey}
-	_, err := f.w.RekeyACMEAccountAt(f.t.Context(), "shop", b, true, at)
+	_, err := f.w.RekeyACMEAccount(f.t.Context(), "shop", b, true, at)
 	return err
 }
 

@@ -129,7 +129,7 @@ func FuzzRewriteRecord(f *testing.F) {
 }
 
 func fuzzInspect(t *testing.T, raw []byte) {
-	sum, err := Inspect(bytes.NewReader(raw))
+	sum, err := summaryOf(bytes.NewReader(raw))
 	var out bytes.Buffer
 	o := RewriteOptions{Now: restoreTime, Revision: sum.Revision}
 	got, rewriteErr := Rewrite(&out, bytes.NewReader(raw), o)
@@ -145,7 +145,7 @@ func fuzzInspect(t *testing.T, raw []byte) {
 		}
 		t.Fatalf("%q: %v", raw, rewriteErr)
 	}
-	again, err := Inspect(bytes.NewReader(out.Bytes()))
+	again, err := summaryOf(bytes.NewReader(out.Bytes()))
 	if err != nil || again != got || again.Sequence <= sum.Sequence || again.Revision != sum.Revision {
 		t.Fatalf("%q was rewritten to %+v, %v; was told %+v", raw, again, err, got)
 	}

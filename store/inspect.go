@@ -42,17 +42,10 @@ type Summary struct {
 	BackupKey string // the fingerprint of the cluster's backup key; empty if it has none
 }
 
-// Inspect reads and verifies a whole snapshot in constant memory; an error names the offset. Only Restore detects
-// duplicate entries and join tokens with the same ID, which no store writes.
-func Inspect(r io.Reader) (Summary, error) { return InspectAuthorities(r, func(identity.Authority) {}) }
-
-// InspectAuthorities is Inspect, and also passes each authority to found.
-func InspectAuthorities(r io.Reader, found func(identity.Authority)) (Summary, error) {
-	return InspectKeys(r, found, func(*secret.Sealed) {})
-}
-
-// InspectKeys is InspectAuthorities, and also passes on the record of each transit key.
-func InspectKeys(r io.Reader, found func(identity.Authority), transitKey func(*secret.Sealed)) (Summary, error) {
+// Inspect reads and verifies a whole snapshot in constant memory; an error names the offset. It passes on each
+// authority and the record of each transit key. Only Restore detects duplicate entries and join tokens with the same
+// ID, which no store writes.
+func Inspect(r io.Reader, found func(identity.Authority), transitKey func(*secret.Sealed)) (Summary, error) {
 	in := newSnapshotReader(r)
 	h, err := in.header()
 	if err != nil {

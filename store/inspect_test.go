@@ -20,6 +20,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secrets/secret"
 )
 
 var restoreTime = time.Date(2026, 11, 5, 8, 0, 0, 0, time.FixedZone("", 3600))
@@ -28,7 +29,7 @@ func TestInspect(t *testing.T) {
 	s := openAt(t, stateDir(t))
 	s.ApplyBatch(randomCommands(t, rand.New(rand.NewPCG(3, 1)), 1500))
 	raw := snapshotOf(t, s)
-	got, err := Inspect(iotest.HalfReader(bytes.NewReader(raw)))
+	got, err := summaryOf(iotest.HalfReader(bytes.NewReader(raw)))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -56,7 +57,7 @@ func TestInspect(t *testing.T) {
 		t.Errorf("got %+v\nwant %+v", got, want)
 	}
 	empty := openAt(t, stateDir(t))
-	if got, err := Inspect(bytes.NewReader(snapshotOf(t, empty))); err != nil ||
+	if got, err := summaryOf(bytes.NewReader(snapshotOf(t, empty))); err != nil ||
 		got != (Summary{TrustDomain: "example.org", Level: 1, Bytes: int64(len(snapshotOf(t, empty)))}) {
 		t.Errorf("of nothing: %+v, %v", got, err)
 	}
@@ -72,7 +73,7 @@ func TestInspectFindsDamage(t *testing.T) {
 	good := snapshotOf(t, src)
 	check := func(what string, raw []byte) {
 		t.Helper()
-		_, err := Inspect(bytes.NewReader(raw))
+		_, err := summaryOf(bytes.NewReader(raw))
 		var b bytes.Buffer
 		_, rewriteErr := Rewrite(&b, bytes.NewReader(raw), RewriteOptions{Now: restoreTime})
 		for _, err := range []error{err, rewriteErr} {
@@ -81,7 +82,7 @@ func TestInspectFindsDamage(t *testing.T) {
 				t.Fatalf("%s: %v", what, err)
 			}
 		}
-		if _, err := Inspect(&b); err == nil {
+		if _, err := summaryOf(&b); err == nil {
 			t.Fatalf("%s: what was written is a snapshot", what)
 		}
 	}
@@ -94,13 +95,13 @@ func TestInspectFindsDamage(t *testing.T) {
 	check("more at the end", append(bytes.Clone(good), 0))
 	bad := bytes.Clone(good)
 	bad[snapshotHeaderBytes+20] ^= 1
-	_, err := Inspect(bytes.NewReader(bad))
+	_, err := summaryOf(bytes.NewReader(bad))
 	wantErr(t, err, identity.ErrInvalid, fmt.Sprintf("damaged at offset %d", snapshotHeaderBytes))
-	_, err = Inspect(bytes.NewReader(writeSnapshot(record{kindMember, "m", `{"id":"n","address":"h:1"}`})))
+	_, err = summaryOf(bytes.NewReader(writeSnapshot(record{kindMember, "m", `{"id":"n","address":"h:1"}`})))
 	wantErr(t, err, identity.ErrInvalid, `under the wrong key "m"`, "damaged at offset ")
-	_, err = Inspect(bytes.NewReader(writeSnapshot(record{kindAgent, "a", `{"id":"a","kind":"kube","revision":8}`})))
+	_, err = summaryOf(bytes.NewReader(writeSnapshot(record{kindAgent, "a", `{"id":"a","kind":"kube","revision":8}`})))
 	wantErr(t, err, identity.ErrInvalid, "revision 8, which is newer than the snapshot's revision 7")
-	if _, err := Inspect(iotest.TimeoutReader(bytes.NewReader(good))); !errors.Is(err, iotest.ErrTimeout) {
+	if _, err := summaryOf(iotest.TimeoutReader(bytes.NewReader(good))); !errors.Is(err, iotest.ErrTimeout) {
 		t.Errorf("a reader's error came back as %v", err)
 	}
 }
@@ -117,7 +118,7 @@ func TestRewrite(t *testing.T) {
 	}
 	must[identity.JoinToken](t)(w.UseJoinToken(t.Context(), now, used.Hash, identity.JoinAgent))
 	raw := snapshotOf(t, s)
-	before, err := Inspect(bytes.NewReader(raw))
+	before, err := summaryOf(bytes.NewReader(raw))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -131,7 +132,7 @@ func TestRewrite(t *testing.T) {
 		want := before
 		want.Revision, want.Sequence, want.Bytes =
 			max(revision, before.Revision), uint64(restoreTime.UnixMicro()), int64(b.Len())
-		if again, err := Inspect(bytes.NewReader(b.Bytes())); err != nil || sum != want || again != want {
+		if again, err := summaryOf(bytes.NewReader(b.Bytes())); err != nil || sum != want || again != want {
 			t.Fatalf("%v\ngot  %+v\nsays %+v\nwant %+v", err, again, sum, want)
 		}
 		n := openAt(t, stateDir(t))
@@ -194,7 +195,7 @@ func TestRewriteSequence(t *testing.T) {
 
 func TestRewriteRefuses(t *testing.T) {
 	raw := snapshotOf(t, filled(t))
-	sum, err := Inspect(bytes.NewReader(raw))
+	sum, err := summaryOf(bytes.NewReader(raw))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -229,7 +230,7 @@ func TestRewriteRefuses(t *testing.T) {
 			var b bytes.Buffer
 			_, err := Rewrite(&b, bytes.NewReader(c.in), c.o)
 			wantErr(t, err, identity.ErrInvalid, c.want)
-			if _, err := Inspect(&b); err == nil {
+			if _, err := summaryOf(&b); err == nil {
 				t.Error("what was written is a snapshot")
 			}
 		})
@@ -285,7 +286,7 @@ func TestInspectAndRewriteStream(t *testing.T) {
 		return high.HeapAlloc
 	}
 	for name, f := range map[string]func(io.Reader) (Summary, error){
-		"inspect": Inspect,
+		"inspect": summaryOf,
 		"rewrite": func(r io.Reader) (Summary, error) {
 			return Rewrite(io.Discard, r, RewriteOptions{Now: restoreTime})
 		},
@@ -300,3 +301,7 @@ func TestInspectAndRewriteStream(t *testing.T) {
 type readerFunc func([]byte) (int, error)
 
 func (f readerFunc) Read(p []byte) (int, error) { return f(p) }
+
+func summaryOf(r io.Reader) (Summary, error) {
+	return Inspect(r, func(identity.Authority) {}, func(*secret.Sealed) {})
+}

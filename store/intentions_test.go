@@ -196,7 +196,7 @@ func TestIntentionsAfterASnapshot(t *testing.T) {
 	for batch := range slices.Chunk(l.out, 50) {
 		snap := snapshotOf(t, whole)
 		noErr(t, restored.Restore(bytes.NewReader(snap)))
-		if n := must[Summary](t)(Inspect(bytes.NewReader(snap))).Intentions; n != whole.Counts().Intentions {
+		if n := must[Summary](t)(summaryOf(bytes.NewReader(snap))).Intentions; n != whole.Counts().Intentions {
 			t.Errorf("a backup counts %d", n)
 		}
 		if !slices.EqualFunc(whole.ApplyBatch(batch), restored.ApplyBatch(batch), bytes.Equal) ||

@@ -130,7 +130,7 @@ func TestRevocationsAfterARollback(t *testing.T) {
 	}
 	revoke(floorAt(now.Add(-time.Hour))) // a clock that is behind lowers nothing
 	noErr(t, w.Sweep(ctx, now.Add(time.Minute)))
-	if _, err := Inspect(bytes.NewReader(snapshotOf(t, s))); err != nil {
+	if _, err := summaryOf(bytes.NewReader(snapshotOf(t, s))); err != nil {
 		t.Errorf("a backup would be refused: %v", err)
 	}
 	noErr(t, s.Restore(bytes.NewReader(snapshotOf(t, s))))

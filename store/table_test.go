@@ -119,7 +119,7 @@ func (tb *table[T]) test(t *testing.T) {
 	holds(s, r)
 
 	snap, restored := snapshotOf(t, s), openAt(t, stateDir(t))
-	must[Summary](t)(Inspect(bytes.NewReader(snap)))
+	must[Summary](t)(summaryOf(bytes.NewReader(snap)))
 	if err := restored.Restore(bytes.NewReader(snap)); err != nil {
 		t.Fatal(err)
 	}

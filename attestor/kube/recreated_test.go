@@ -188,7 +188,7 @@ func TestRecreatedAccount(t *testing.T) {
 
 			want := Claims{
 				Cluster: r.cluster.Name, Namespace: "prod", ServiceAccount: "web", PodName: "web-0", PodUID: testUID,
-				NodeName: "node-1", NodeUID: "node-uid-1", ExpiresAt: claims.ExpiresAt,
+				NodeName: "node-1", ExpiresAt: claims.ExpiresAt,
 			}
 			if *claims != want {
 				t.Errorf("got the claims %+v, want %+v", *claims, want)

@@ -24,7 +24,6 @@ const leeway = 10 * time.Second
 // Claims is what a verified token proves.
 type Claims struct {
 	Cluster, Namespace, ServiceAccount, PodName, PodUID, NodeName string
-	NodeUID                                                       string // empty if the token has none
 	ExpiresAt                                                     time.Time
 }
 
@@ -336,7 +335,7 @@ func (c *tokenClaims) proven(cluster string) *Claims {
 	pod, node := c.binding()
 	return &Claims{
 		Cluster: cluster, Namespace: k.Namespace, ServiceAccount: k.ServiceAccount.Name,
-		PodName: pod.Name, PodUID: pod.UID, NodeName: node.Name, NodeUID: node.UID,
+		PodName: pod.Name, PodUID: pod.UID, NodeName: node.Name,
 		ExpiresAt: c.Expiry.Time(),
 	}
 }

@@ -32,7 +32,7 @@ func TestVerifyOffline(t *testing.T) {
 		}
 		want := Claims{
 			Cluster: "east", Namespace: "prod", ServiceAccount: "web", PodName: "web-0", PodUID: testUID,
-			NodeName: "node-1", NodeUID: "node-uid-1", ExpiresAt: time.Unix(c.now().Add(time.Hour).Unix(), 0),
+			NodeName: "node-1", ExpiresAt: time.Unix(c.now().Add(time.Hour).Unix(), 0),
 		}
 		if *got != want {
 			t.Errorf("claims %+v, want %+v", *got, want)

@@ -72,7 +72,7 @@ type Record struct {
 	At       time.Time `json:"at,omitzero"`
 	Upstream *Upstream `json:"upstream,omitempty"` // nil: the record is this cluster's own
 
-	// Public leaves out the rest.
+	// Agents and proxies do not need the rest.
 
 	Index     uint64    `json:"index,omitempty"` // see LogIndex; level 5 leaves it out if it equals Revision
 	Reason    string    `json:"reason,omitempty"`
@@ -98,12 +98,6 @@ const ReasonKeyCompromise = "keyCompromise"
 
 // SaysKeyIsStolen is false only if an ACME client has made the record for another reason, such as a replacement.
 func (r *Record) SaysKeyIsStolen() bool { return r.Account == "" || r.Reason == ReasonKeyCompromise }
-
-// Public returns what agents and proxies need of the record.
-func (r Record) Public() Record {
-	r.Index, r.Reason, r.By, r.Account, r.Ban, r.CreatedAt = 0, "", "", "", false, time.Time{}
-	return r
-}
 
 // Check reports every fault of a record, joined. Each wraps identity.ErrInvalid.
 func (r *Record) Check() error {

@@ -46,8 +46,6 @@ type Config struct {
 	// Probes has the state of this member's outside dependencies.
 	Probes *probe.Monitor
 	Names  Names
-	// Health is that of peers.Cluster. It tells which members a new chain must allow for; nil: all run this release.
-	Health func(ctx context.Context) ([]peers.MemberHealth, error)
 	// SearchLogs passes the matching audit records of all members to take; nil: a dry run names no minted SVID.
 	SearchLogs func(ctx context.Context, take func(*audit.Record), queries ...*adminv1.AuditQuery) (gaps []string)
 }

@@ -68,14 +68,6 @@ func (x *Report) Add(severity, where, what, todo string) {
 	x.Put(finding.Finding{Severity: severity, Subject: place.General(where), Problem: what, Remedy: todo})
 }
 
-// Command sets the command to type for the finding just added. It must be safe to paste: a step that cannot be undone
-// belongs in the finding's text, or is given with --dry-run. It is for the checks of other programs.
-func (x *Report) Command(command string) {
-	if x.Omitted == 0 {
-		x.Findings[len(x.Findings)-1].Command = command
-	}
-}
-
 const (
 	// LifeWarn is the remaining fraction of a certificate's lifetime below which a check warns.
 	LifeWarn = finding.LifeWarn

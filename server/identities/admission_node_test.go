@@ -221,7 +221,9 @@ func TestAttestByX509Pop(t *testing.T) {
 		}
 		return key, [][]byte{der}
 	}
-	w := world.New(t, func(c *server.Config) { c.X509PopRoots, c.X509PopKubeCluster = pool, world.Cluster }).Start(t)
+	w := world.New(t, func(c *server.Config) {
+		c.NodeVerifiers = []node.Verifier{node.X509PopVerifier{Roots: pool, KubeCluster: world.Cluster}}
+	}).Start(t)
 	w.RegisterCluster(t)
 	key, chain := machine(caCert, caKey)
 	_, pub := servertest.NewKey(t)

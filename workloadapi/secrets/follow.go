@@ -26,7 +26,7 @@ type State struct {
 // Identities calls send with a workload's identities, at once and on every change, until they or ctx end.
 type Identities func(ctx context.Context, send func(*identity.Update) error) error
 
-// follower is one call of Follow.
+// follower is one call of Watch.
 type follower struct {
 	ctx    context.Context
 	end    context.CancelCauseFunc
@@ -38,20 +38,12 @@ type follower struct {
 	mergesCA         bool // see ca.go
 }
 
-// followed is owned by the goroutine of Follow.
+// followed is owned by the goroutine of Watch.
 type followed struct {
 	*entry
 	after uint64 // the follower sees only what a read later than this one has left
 	sent  State
 	held  holding // guarded by Store.mu
-}
-
-// Follow calls send with the state of each name, and again with those that change. A new SVID changes all, which also
-// restores a value that the consumer dropped while its clock was ahead. Follow returns when ctx ends, send fails, or
-// the identities end. In the last case it first withdraws the values, unless the agent is only stopping.
-func (s *Store) Follow(ctx context.Context, attest attestor.Func, identities Identities, names []string,
-	send func(changed []State) error) error {
-	return s.Watch(ctx, attest, identities, Request{Names: names}, send)
 }
 
 // Request is a WatchRequest whose names have no fields.
@@ -65,7 +57,9 @@ type Request struct {
 	MergesCA  bool
 }
 
-// Watch is Follow for a caller that already has logins, or wants its own.
+// Watch calls send with the state of each name, and again with those that change. A new SVID changes all, which also
+// restores a value that the consumer dropped while its clock was ahead. Watch returns when ctx ends, send fails, or
+// the identities end. In the last case it first withdraws the values, unless the agent is only stopping.
 func (s *Store) Watch(ctx context.Context, attest attestor.Func, identities Identities, req Request,
 	send func(changed []State) error) error {
 	began := time.Now()

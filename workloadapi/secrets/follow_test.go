@@ -36,10 +36,11 @@ func TestOnlyAMemberCanKeepASecretForAnotherID(t *testing.T) {
 
 				r.put("a", "one", 0)
 				w := &watcher{r: r}
-				go r.Follow(r.t.Context(), as("w"), identities, []string{"a"}, func(changed []State) error {
-					r.with(func() { w.last = changed[0] })
-					return nil
-				})
+				go r.Watch(r.t.Context(), as("w"), identities, Request{Names: []string{"a"}},
+					func(changed []State) error {
+						r.with(func() { w.last = changed[0] })
+						return nil
+					})
 				w.want("one", nil)
 
 				next := &identity.Update{}

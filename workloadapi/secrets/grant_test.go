@@ -40,10 +40,11 @@ func (r *rig) followWithThreeIDs(name string) (w *watcher, keep func(ids ...stri
 	}
 
 	w = &watcher{r: r}
-	go r.Follow(r.t.Context(), as("w"), identities, []string{name}, func(changed []State) error {
-		r.with(func() { w.last = changed[0] })
-		return nil
-	})
+	go r.Watch(r.t.Context(), as("w"), identities, Request{Names: []string{name}},
+		func(changed []State) error {
+			r.with(func() { w.last = changed[0] })
+			return nil
+		})
 	keep(firstID, secondID, thirdID)
 	time.Sleep(time.Minute)
 	return w, keep

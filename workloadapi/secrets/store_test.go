@@ -283,10 +283,11 @@ func TestRenewalIsTold(t *testing.T) {
 			return ctx.Err()
 		}
 		set := NewSet([]Item{{Selector{Name: "a"}, "a", nil}})
-		go r.Follow(r.t.Context(), as("w"), identities, set.Names(), func(changed []State) error {
-			r.with(func() { set.Apply(changed[0]) })
-			return nil
-		})
+		go r.Watch(r.t.Context(), as("w"), identities, Request{Names: set.Names()},
+			func(changed []State) error {
+				r.with(func() { set.Apply(changed[0]) })
+				return nil
+			})
 		for _, at := range []time.Time{r.svidEnd, renewed} {
 			time.Sleep(time.Until(at))
 			r.with(func() { set.Expire() })
@@ -480,7 +481,8 @@ func TestAChangedEntryIsAReasonToAskAgain(t *testing.T) {
 				}
 			}
 		}
-		go r.Follow(r.t.Context(), as("w"), identities, []string{"a"}, func([]State) error { return nil })
+		go r.Watch(r.t.Context(), as("w"), identities, Request{Names: []string{"a"}},
+			func([]State) error { return nil })
 		synctest.Wait()
 		r.reads = 0 // one or two so far: the member's first notice may arrive after the first read has begun
 		for _, step := range []struct {

@@ -61,14 +61,14 @@ const (
 
 // Config configures a link. Log, Anchors, Own and UntilFirstLoss are mandatory.
 type Config struct {
-	Servers           []string // the configured members, host:port
-	Version, KubeNode string   // sent to members, informational
-	Hostname          string   // likewise
-	Instance          string   // see nodev1.Hello; empty: a random one
-	KernelLacks       uint32   // likewise
-	HasCertificate    bool     // likewise
-	Log               *slog.Logger
-	Tracer            *trace.Tracer // nil: no traces
+	Servers        []string // the configured members, host:port
+	Version        string   // sent to members, informational
+	Hostname       string   // likewise
+	Instance       string   // see nodev1.Hello; empty: a random one
+	KernelLacks    uint32   // likewise
+	HasCertificate bool     // likewise
+	Log            *slog.Logger
+	Tracer         *trace.Tracer // nil: no traces
 	// Dial opens a connection to a member; nil: TCP.
 	Dial func(ctx context.Context, address string) (net.Conn, error)
 	// Anchors returns the trust anchors for members. It is called at each handshake.

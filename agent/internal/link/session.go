@@ -57,7 +57,7 @@ type Session struct {
 func (s *Session) hello(ctx context.Context) (*nodev1.SyncResponse, error) {
 	l := s.link
 	hello := capability.OfAgent(&nodev1.Hello{
-		Version: l.cfg.Version, KubeNode: l.cfg.KubeNode, Hostname: l.cfg.Hostname, Instance: l.instance,
+		Version: l.cfg.Version, Hostname: l.cfg.Hostname, Instance: l.instance,
 	})
 	hello.Revision, hello.BundleSequence = l.known()
 	if l.cfg.RevocationDigests != nil {

@@ -179,7 +179,7 @@ func (d *direct) jwt(ctx context.Context, audience []string, id spiffeid.ID) ([]
 		return nil, err
 	}
 	defer clear(conf.Token)
-	svids, _, err := agent.DirectJWT(ctx, conf, audience, id)
+	svids, err := agent.DirectJWT(ctx, conf, audience, id)
 	if err != nil {
 		return nil, err
 	}

@@ -41,9 +41,6 @@ type State interface {
 }
 
 type entryReader interface {
-	// Match returns the entries whose selectors are all in sel (sorted), oldest first, possibly with expired ones. The
-	// caller owns the slice. The cost must not depend on the number of entries.
-	Match(sel []identity.Selector) []*identity.Entry
 	Entry(id string) (*identity.Entry, bool)
 	// Entries returns up to limit entries with IDs above after. next is empty on the last page.
 	Entries(after string, limit int) (entries []*identity.Entry, next string)

@@ -40,7 +40,6 @@ type State interface {
 
 	KubeCluster(name string) (*identity.KubeCluster, bool)
 	KubeClusters() []identity.KubeCluster
-	Federations() []identity.Federation
 	Federated(trustDomain string) *identity.Bundle
 
 	Provider(name string) (*identity.Provider, bool)
@@ -188,11 +187,6 @@ func (v *View) Scope(name string) (*identity.Scope, bool) {
 // ACMEAccounts returns all ACME accounts.
 func (v *View) ACMEAccounts() []identity.ACMEAccount {
 	return v.accounts.all(v, v.Before.ACMEAccounts(), accountName)
-}
-
-// Federations returns all federations.
-func (v *View) Federations() []identity.Federation {
-	return v.federations.all(v, v.Before.Federations(), partnerName)
 }
 
 // Federated returns a partner's bundle, or nil. A federation that is put without a bundle keeps the stored one.

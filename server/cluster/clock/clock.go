@@ -24,7 +24,6 @@ type Config struct {
 // Cluster is the part of the consensus layer that this package uses. peers.View implements it.
 type Cluster interface {
 	HealthUntil(ctx context.Context, enough func([]peers.MemberHealth) bool) ([]peers.MemberHealth, error)
-	Health(ctx context.Context) ([]peers.MemberHealth, error)
 	Members() []peers.MemberStatus
 	TransferLeader(ctx context.Context, id string) error
 	// ReadBarrier must return nil only once this member has applied every write that was acknowledged before.

@@ -70,7 +70,7 @@ type Store interface {
 type accountWriter interface {
 	CreateACMEAccount(context.Context, identity.ACMEAccount) (identity.ACMEAccount, error)
 	UpdateACMEAccount(context.Context, identity.ACMEAccount) (identity.ACMEAccount, error)
-	RekeyACMEAccountAt(ctx context.Context, name string, b identity.ACMEBinding, keepClients bool,
+	RekeyACMEAccount(ctx context.Context, name string, b identity.ACMEBinding, keepClients bool,
 		now time.Time) (identity.ACMEAccount, error)
 	DeleteACMEAccount(ctx context.Context, name string, revision uint64) error
 }

@@ -186,7 +186,7 @@ func (s *Service) RekeyACMEAccount(ctx context.Context,
 		return nil, err
 	}
 	kept, err := s.commitAs(ctx, old, old, func(ctx context.Context) (identity.ACMEAccount, error) {
-		return s.cfg.Store.RekeyACMEAccountAt(ctx, req.Name, b, req.KeepClients, s.cfg.Now())
+		return s.cfg.Store.RekeyACMEAccount(ctx, req.Name, b, req.KeepClients, s.cfg.Now())
 	})
 	if err != nil {
 		return nil, fmt.Errorf("replacing the ACME account's key: %w", err)

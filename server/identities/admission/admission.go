@@ -3,7 +3,6 @@ package admission
 
 import (
 	"context"
-	"crypto/x509"
 	"time"
 
 	"countersign.io/countersign/attestor/kube"
@@ -31,10 +30,6 @@ type Config struct {
 	KeepsAgents func() bool
 	// Verifiers turn on kinds of attestation. Join tokens and Kubernetes tokens need none.
 	Verifiers []node.Verifier
-	// X509PopRoots, if not nil, is short for a node.X509PopVerifier among the Verifiers.
-	X509PopRoots *x509.CertPool `part:"optional"`
-	// X509PopKubeCluster is the kube cluster whose nodes those common names identify; empty: such agents serve no pods.
-	X509PopKubeCluster string
 	// ReadBarrier is that of peers.Cluster.
 	ReadBarrier func(ctx context.Context) error
 }

@@ -28,9 +28,6 @@ func (s *Service) newMethods() map[string]*method {
 	for _, v := range s.cfg.Verifiers {
 		all[v.Kind().Name] = s.verifiedBy(v)
 	}
-	if roots := s.cfg.X509PopRoots; roots != nil {
-		all[node.KindX509Pop] = s.verifiedBy(node.X509PopVerifier{Roots: roots, KubeCluster: s.cfg.X509PopKubeCluster})
-	}
 	all[node.KindKube] = s.verifiedBy(node.KubeVerifier{
 		VerifyToken: s.verifyKubeToken,
 		Cluster:     func(name string) (*identity.KubeCluster, bool) { return s.cfg.State.KubeCluster(name) },

@@ -25,7 +25,6 @@ import (
 
 // Config is what a Service needs. Every field is required.
 type Config struct {
-	MemberID    string
 	TrustDomain spiffeid.TrustDomain
 	Store       Store
 	State       State

@@ -38,7 +38,7 @@ func VerifyKeys(
 	transitKey func(*secret.Sealed, *seal.Keyring),
 ) (sum store.Summary, all []identity.Authority, err error) {
 	err = Read(ctx, c, f, td, p, "verifying", func(b *backup.Backup) (err error) {
-		sum, err = store.InspectKeys(b.State, func(a identity.Authority) { all = append(all, a) },
+		sum, err = store.Inspect(b.State, func(a identity.Authority) { all = append(all, a) },
 			func(key *secret.Sealed) { transitKey(key, b.Keyring) })
 		if err == nil {
 			err = ExpectEOF(b.State)

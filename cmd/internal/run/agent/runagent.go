@@ -45,9 +45,7 @@ type Options struct {
 	Capture func(path, podUID, podName string) (io.Closer, error)
 	// ProbeKernel, if not nil, returns agent.Config.KernelLacks. The caller supplies it for the same reason.
 	ProbeKernel func(*slog.Logger) uint32
-	// Ready, if not nil, is called once the Workload API socket is open.
-	Ready func()
-	// Connected, if not nil, is called once the agent also has the current state of a member.
+	// Connected, if not nil, is called once the agent serves its socket and has the current state of a member.
 	Connected func()
 	// Listen, if not nil, opens the health port in place of net.Listen.
 	Listen func(network, address string) (net.Listener, error)
@@ -187,9 +185,6 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	g.Go(func() error { return directory.run(ctx, a) })
 	g.Go(func() error { return health.Serve(ctx, healthPort, ready, numbers, notes...) })
 	g.Go(func() error { o.Notifier.Watch(ctx, ready, notes...); return nil })
-	if o.Ready != nil {
-		o.Ready()
-	}
 	if o.Connected != nil {
 		g.Go(func() error { whenConnected(ctx, a, o.Connected); return nil })
 	}

@@ -31,7 +31,6 @@ type Sidecar struct {
 	TrustDomain string
 	CAPin       string // or BundleFile
 	BundleFile  string
-	TokenPath   string // the pod's token, which the kubelet renews
 	Socket      string // in a volume of this pod
 	Health      string // host:port
 	KeyType     string
@@ -41,7 +40,7 @@ type Sidecar struct {
 
 	SDSWithoutHeader bool
 	NoHealth         bool                   // do not listen on Health
-	Token            func() ([]byte, error) // nil, or replaces TokenPath
+	Token            func() ([]byte, error) // reads the pod's token, which the kubelet renews
 	Settings         diagnostics.Settings   // nil: countersign-agent debug cannot reach it
 
 	isEmbedded bool // see StartSidecar
@@ -50,23 +49,19 @@ type Sidecar struct {
 // RunSidecar serves the Workload API inside one pod until ctx ends. Every process that can reach the socket gets the
 // pod's identity.
 func RunSidecar(ctx context.Context, c Sidecar) error {
-	token := func() ([]byte, error) { return input.ReadToken(c.TokenPath) }
-	if c.Token != nil {
-		token = c.Token
-	}
 	conf, err := c.agentConfig()
 	if err != nil {
 		return err
 	}
 	first := newFirstSVIDs()
-	conf.Pod, conf.FirstSVID = token, first.observe
+	conf.Pod, conf.FirstSVID = c.Token, first.observe
 	a, err := agent.New(conf)
 	if err != nil {
 		return err
 	}
 	key := attestor.VolumeKey("", c.Socket)
 	pod := func(context.Context) (*attestor.Workload, error) {
-		raw, err := token()
+		raw, err := c.Token()
 		if err != nil { // the SVIDs in memory are still served
 			c.Log.Warn("cannot read the pod's token", "error", err)
 		}
