@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/times"
 )
 
 // Never is the staleness of a member that has not caught up with any leader since it started.
@@ -25,9 +26,7 @@ type freshness struct {
 func (f *freshness) confirm(at time.Time) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if at.After(f.at) {
-		f.at = at
-	}
+	f.at = times.Later(f.at, at)
 }
 
 func (f *freshness) age() time.Duration {

@@ -7,6 +7,7 @@ import (
 	"countersign.io/countersign/api"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // clockSkew is how far in the future a usable SVID may begin.
@@ -67,9 +68,7 @@ func (ps proofs) toWire() (out []*nodev1.Proof) {
 // until returns when the last of the SVIDs ends.
 func (ps proofs) until() (t time.Time) {
 	for _, p := range ps {
-		if p.NotAfter.After(t) {
-			t = p.NotAfter
-		}
+		t = times.Later(t, p.NotAfter)
 	}
 	return t
 }

@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/internal/times"
 )
 
 // settleTime is how long the files must be quiet before they are read, because several files are replaced one by one.
@@ -188,13 +189,9 @@ func (d *Disk) Sign(ctx context.Context, req *x509.CertificateRequest,
 	defer closeSigner(key)
 	now := d.cfg.Now()
 	end := now.Add(ttl)
-	if c.cert.NotAfter.Before(end) {
-		end = c.cert.NotAfter
-	}
+	end = times.Earlier(end, c.cert.NotAfter)
 	begin := now.Add(-10 * time.Second) // for clocks that are behind
-	if begin.Before(c.cert.NotBefore) {
-		begin = c.cert.NotBefore
-	}
+	begin = times.Later(begin, c.cert.NotBefore)
 	serial := make([]byte, 16)
 	rand.Read(serial)
 	serial[0] |= 0x40 // keep the serial at full length

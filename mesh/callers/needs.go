@@ -10,6 +10,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/mesh/intention"
 )
 
@@ -38,9 +39,7 @@ func (x *Index) Needs(traffic []identity.Traffic) []Need {
 				key := Need{Cluster: cluster, Caller: t.Peer, From: id, To: t.To, Port: t.Port}
 				sum := cmp.Or(sums[key], key)
 				sum.Count = min(sum.Count+t.Count, identity.MaxTrafficCount)
-				if t.Last.After(sum.Last) {
-					sum.Last = t.Last
-				}
+				sum.Last = times.Later(sum.Last, t.Last)
 				sums[key] = sum
 			}
 		}

@@ -19,6 +19,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/internal/times"
 )
 
 const (
@@ -137,9 +138,7 @@ func (c *credentials) verifySignatures(chain []*x509.Certificate, now time.Time)
 		}
 		for _, authority := range path[1:] {
 			p.authorities = append(p.authorities, hex.EncodeToString(authority.SubjectKeyId))
-			if authority.NotAfter.Before(p.until) {
-				p.until = authority.NotAfter
-			}
+			p.until = times.Earlier(p.until, authority.NotAfter)
 		}
 	}
 	return p, c.stillTrusts(p)

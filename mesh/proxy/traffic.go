@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/mesh/hostnames"
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/mesh/reasontext"
@@ -123,9 +124,7 @@ func (t *traffic) addMany(f identity.Flow, client net.Addr, now time.Time, n uin
 		}
 	}
 	count.Count += n
-	if now.After(count.Last) {
-		count.Last = now
-	}
+	count.Last = times.Later(count.Last, now)
 }
 
 // addResponse counts the answer to a request of the flow, unless too many flows have answers waiting.

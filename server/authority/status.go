@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // longWait plus the longest SVID lifetime is how long a phase may take before it needs attention.
@@ -23,9 +24,7 @@ func (s *Service) waitsLong() []string {
 	defer s.rotations.mu.Unlock()
 	for _, r := range s.cfg.State.Rotations() {
 		since, _ := s.cfg.Clock.EventTime(phaseOf(&r), r.PhaseAt, now)
-		if r.NotBefore.After(since) {
-			since = r.NotBefore
-		}
+		since = times.Later(since, r.NotBefore)
 		if waits := s.rotations.waits[r.Kind]; !r.Ended() && waits != "" &&
 			now.Sub(since) > longWait+s.cfg.Gates.usualWait(r.Kind) {
 			out = append(out, fmt.Sprintf("the rotation of the %s authority has waited in phase %s since %s for %s. "+

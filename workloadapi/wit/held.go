@@ -8,6 +8,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/times"
 )
 
 // tokens are the result of one request. They do not change.
@@ -42,9 +43,7 @@ type view struct {
 }
 
 func (v *view) wakeBy(t time.Time) {
-	if t.Before(v.next) {
-		v.next = t
-	}
+	v.next = times.Earlier(v.next, t)
 }
 
 // look judges the tokens by the newest bundle. Those of a revoked key or workload are never served. Those of a tainted
@@ -74,9 +73,7 @@ func (h *held) look(u *identity.Update, revoked *revocation.Set, now time.Time) 
 	if usable {
 		v.svids = h.tokens.svids
 		v.wakeBy(h.tokens.expires)
-		if h.renewAt.After(at) {
-			at = h.renewAt
-		}
+		at = times.Later(at, h.renewAt)
 	}
 	switch {
 	case h.busy:

@@ -209,9 +209,7 @@ func (c *Cache) ClockSetBack(by time.Duration, now time.Time) {
 			if s.NotBefore.After(now) {
 				at = now
 			}
-			if at.Before(w.renewAt) {
-				w.renewAt = at
-			}
+			w.renewAt = times.Earlier(w.renewAt, at)
 		}
 		c.schedule(w, w.renewAt)
 	}

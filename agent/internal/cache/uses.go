@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/agent/internal/trust"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // UsesEvery is how often the agent reports the falling number of SVIDs under a retiring authority.
@@ -238,9 +239,7 @@ func (c *Cache) ReplaceDistrusted(t *trust.Bundles, now time.Time, stretch int) 
 		if len(w.streams) > 0 {
 			at = diary.Book(now, now, within*time.Duration(stretch))
 		}
-		if at.Before(w.renewAt) {
-			w.renewAt = at
-		}
+		w.renewAt = times.Earlier(w.renewAt, at)
 		if len(w.streams) > 0 && at.Before(w.due) { // also if it was tried before, when no member could be asked
 			c.schedule(w, at)
 		}

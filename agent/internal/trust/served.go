@@ -7,6 +7,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // Served holds the bundles as served to programs during one period. They omit expired roots, because Java refuses a
@@ -26,9 +27,7 @@ func (t *Bundles) ServedAt(now time.Time) *Served {
 	s := &Served{all: maps.Clone(t.All), Expired: map[spiffeid.TrustDomain]int{}}
 	for td, b := range t.All {
 		live, since, until := identity.LiveRoots(b.X509, now)
-		if since.After(s.since) {
-			s.since = since
-		}
+		s.since = times.Later(s.since, since)
 		if !until.IsZero() && (s.until.IsZero() || until.Before(s.until)) {
 			s.until = until
 		}

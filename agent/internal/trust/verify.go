@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // ErrNotYetValid marks a certificate that begins too far in the future, and will be usable once the clock is right.
@@ -140,9 +141,7 @@ func (t *Bundles) issuer(chain [][]byte, now time.Time) (verifiedIssuer, error) 
 		pool: PoolOf(certs[:1]), authority: hex.EncodeToString(certs[0].AuthorityKeyId), notAfter: certs[0].NotAfter,
 	}
 	for _, c := range path[0] {
-		if c.NotAfter.Before(v.notAfter) {
-			v.notAfter = c.NotAfter
-		}
+		v.notAfter = times.Earlier(v.notAfter, c.NotAfter)
 	}
 	if len(t.issuers) >= maxIssuers {
 		clear(t.issuers)

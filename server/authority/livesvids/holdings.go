@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // Holder is one use of ACME certificates: a client of an account, and a set of DNS names. A later certificate of the
@@ -128,9 +129,7 @@ func (l *Ledger) RestoreHoldings(saved []Holding) {
 		} else if other.Fetched.After(h.Fetched) {
 			h, other = other, h
 		}
-		if other.NotAfter.After(h.NotAfter) {
-			h.NotAfter = other.NotAfter
-		}
+		h.NotAfter = times.Later(h.NotAfter, other.NotAfter)
 		l.holdings[key] = h
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/calls/skipmembers"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
@@ -101,9 +102,7 @@ func (s *Service) examineAbsent(x *checks.Report, c Result, agents []identity.Ag
 			last = seen
 		}
 		// A member does not know whom it saw before its start, so the agent may have been connected until then.
-		if c.Oldest.After(last) {
-			last = c.Oldest
-		}
+		last = times.Later(last, c.Oldest)
 
 		absent := "the agent has not been connected to any member since " + last.UTC().Format(time.RFC3339) +
 			" or earlier"

@@ -13,6 +13,7 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/times"
 )
 
 const (
@@ -49,9 +50,7 @@ func (s Success) Merge(o Success) Success {
 	if o.Allowed.After(s.Allowed) {
 		s, o = o, s
 	}
-	if o.Answered.After(s.Answered) {
-		s.Answered = o.Answered
-	}
+	s.Answered = times.Later(s.Answered, o.Answered)
 	return s
 }
 

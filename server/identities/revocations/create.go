@@ -145,9 +145,7 @@ func (s *Service) parse(ctx context.Context, req *adminv1.CreateRevocationReques
 	if req.Block != nil && block == 0 {
 		r.BlockUntil = time.Unix(1, 0).UTC() // over by every member's clock; the zero time would keep the block
 	}
-	if r.BlockUntil.After(r.Before) {
-		r.Before = r.BlockUntil
-	}
+	r.Before = times.Later(r.Before, r.BlockUntil)
 	return r, nil
 }
 

@@ -90,9 +90,7 @@ func (l *leakedKeys) add(e *audit.Record) {
 	}
 	l.count++
 	l.chosen = l.chosen || e.Action == audit.MintX509 || strings.Contains(c.workload, acmeAccount)
-	if c.issued.Before(l.first) {
-		l.first = c.issued
-	}
+	l.first = times.Earlier(l.first, c.issued)
 	if c.key != "" {
 		l.byKey[c.key] = append(l.byKey[c.key], c)
 	} else {

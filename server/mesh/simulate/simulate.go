@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/mesh/callers"
 	"countersign.io/countersign/mesh/intention"
 )
@@ -87,9 +88,7 @@ func Run(ctx context.Context, c Change, traffic []identity.Traffic, needs []call
 		for _, key := range findings {
 			sum := cmp.Or(sums[key], key)
 			sum.Count = min(sum.Count+t.Count, identity.MaxTrafficCount)
-			if t.Last.After(sum.Last) {
-				sum.Last = t.Last
-			}
+			sum.Last = times.Later(sum.Last, t.Last)
 			sums[key] = sum
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretcopy"
 	"countersign.io/countersign/server/audit/nodenames"
@@ -183,9 +184,7 @@ func (j *judge) addVia(via string, reports []*memberv1.AgentHoldings, reads []*a
 	default:
 		j.silent = append(j.silent, "sidecar "+via+" has been disconnected since "+
 			v.leftAt.UTC().Format(time.RFC3339)+", and its program may still have this secret")
-		if v.leftAt.After(j.sidecarLeftAt) {
-			j.sidecarLeftAt = v.leftAt
-		}
+		j.sidecarLeftAt = times.Later(j.sidecarLeftAt, v.leftAt)
 	}
 }
 
@@ -236,9 +235,7 @@ func (j *judge) view(reports []*memberv1.AgentHoldings) agentView {
 			continue
 		}
 		ended := r.EndedAt.AsTime()
-		if ended.After(v.leftAt) {
-			v.leftAt = ended
-		}
+		v.leftAt = times.Later(v.leftAt, ended)
 		superseded := v.complete || ended.Before(v.knownUntil)
 		if !superseded || (v.complete && j.now.Sub(ended) < handOverTime) {
 			j.join(v.remembered, r)

@@ -9,6 +9,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/mesh/callers"
 	"countersign.io/countersign/mesh/intention"
 )
@@ -41,9 +42,7 @@ func (s span) with(t *identity.Traffic) span {
 	if s.first.IsZero() || t.First.Before(s.first) {
 		s.first = t.First
 	}
-	if t.Last.After(s.last) {
-		s.last = t.Last
-	}
+	s.last = times.Later(s.last, t.Last)
 	return s
 }
 

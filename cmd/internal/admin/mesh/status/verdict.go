@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/intention"
 )
@@ -127,9 +128,7 @@ func readGaps(gaps []string) (since time.Time, missing bool) {
 	for _, gap := range gaps {
 		start, ok := api.ParseLogStartGap(gap)
 		missing = missing || !ok
-		if start.After(since) {
-			since = start
-		}
+		since = times.Later(since, start)
 	}
 	return since, missing
 }

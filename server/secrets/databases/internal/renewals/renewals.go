@@ -136,9 +136,7 @@ func (t *Tracker) pruneFailures(database string, now time.Time) {
 		if l.Replaces != "" {
 			replaced[l.Replaces] = true
 		}
-		if l.CreatedAt.After(lastCreated) {
-			lastCreated = l.CreatedAt
-		}
+		lastCreated = times.Later(lastCreated, l.CreatedAt)
 	}
 
 	maps.DeleteFunc(t.failures[database], func(id string, f failure) bool {
