@@ -22,6 +22,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -204,13 +205,9 @@ func New(cfg Config) (*Agent, error) {
 	case cfg.KeyFile != "" && cfg.Pod != nil:
 		bad("a sidecar agent cannot use a key file. Remove key_file")
 	}
-	if cfg.KeyType == "" {
-		cfg.KeyType = KeyP256
-	}
+	cfg.KeyType = cmp.Or(cfg.KeyType, KeyP256)
 	errs = append(errs, cfg.KeyType.validate())
-	if cfg.Log == nil {
-		cfg.Log = slog.New(slog.DiscardHandler)
-	}
+	cfg.Log = cmp.Or(cfg.Log, slog.New(slog.DiscardHandler))
 	a := &Agent{
 		cfg: cfg, log: cfg.Log, keygen: make(chan struct{}, keysAtOnce()), loaded: make(chan struct{}),
 		ownSooner: retry.NewSignal(), newCompromise: retry.NewSignal(), reportChanged: retry.NewSignal(),

@@ -122,19 +122,13 @@ type Func func(context.Context) (*Workload, error)
 
 // New checks the configuration. It starts nothing.
 func New(cfg Config) (*Attestor, error) {
-	if cfg.TokenPath == "" {
-		cfg.TokenPath = DefaultTokenPath
-	}
+	cfg.TokenPath = cmp.Or(cfg.TokenPath, DefaultTokenPath)
 	if !filepath.IsAbs(cfg.TokenPath) {
 		return nil, fmt.Errorf("%w: the service account token path %q must be an absolute path inside the pod",
 			identity.ErrInvalid, cfg.TokenPath)
 	}
-	if cfg.MaxHashBytes == 0 {
-		cfg.MaxHashBytes = DefaultMaxHashBytes
-	}
-	if cfg.Timeout == 0 {
-		cfg.Timeout = DefaultTimeout
-	}
+	cfg.MaxHashBytes = cmp.Or(cfg.MaxHashBytes, DefaultMaxHashBytes)
+	cfg.Timeout = cmp.Or(cfg.Timeout, DefaultTimeout)
 	if cfg.MaxHashBytes < 0 || cfg.Timeout < 0 {
 		return nil, fmt.Errorf("%w: the workload attestor has a negative setting (size limit for hashing "+
 			"executables: %d bytes, timeout: %v)",
@@ -146,9 +140,7 @@ func New(cfg Config) (*Attestor, error) {
 	if cfg.Now == nil {
 		cfg.Now = time.Now
 	}
-	if cfg.Log == nil {
-		cfg.Log = slog.New(slog.DiscardHandler)
-	}
+	cfg.Log = cmp.Or(cfg.Log, slog.New(slog.DiscardHandler))
 	h, err := newHasher(cfg.MaxHashBytes, cfg.Now, cfg.Log)
 	if err != nil {
 		return nil, err

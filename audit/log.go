@@ -13,6 +13,7 @@
 package audit
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -163,14 +164,14 @@ func (m meta) metricCount() uint64 {
 
 // New checks the configuration, opens the files and finds where the chain ends. Nothing is recorded before Run.
 func New(c Config) (*Log, error) {
-	def(&c.MaxSize, 64<<20)
-	def(&c.Keep, 90*24*time.Hour)
-	def(&c.Reserve, 8<<20)
-	def(&c.Deadline, 2*time.Second)
-	def(&c.stopTime, stopTime)
-	def(&c.maxWait, maxWait)
-	def(&c.CheckpointRecords, 1000)
-	def(&c.CheckpointEvery, time.Minute)
+	c.MaxSize = cmp.Or(c.MaxSize, 64<<20)
+	c.Keep = cmp.Or(c.Keep, 90*24*time.Hour)
+	c.Reserve = cmp.Or(c.Reserve, 8<<20)
+	c.Deadline = cmp.Or(c.Deadline, 2*time.Second)
+	c.stopTime = cmp.Or(c.stopTime, stopTime)
+	c.maxWait = cmp.Or(c.maxWait, maxWait)
+	c.CheckpointRecords = cmp.Or(c.CheckpointRecords, 1000)
+	c.CheckpointEvery = cmp.Or(c.CheckpointEvery, time.Minute)
 	if c.space == nil {
 		c.space = fileSystem
 	}
@@ -183,9 +184,7 @@ func New(c Config) (*Log, error) {
 	if c.Doubt == nil {
 		c.Doubt = func() bool { return false }
 	}
-	if c.Log == nil {
-		c.Log = slog.New(slog.DiscardHandler)
-	}
+	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
 	required := c.Dir != ""
 	for _, o := range c.Outputs {
 		required = required || o.Required
@@ -233,13 +232,6 @@ func New(c Config) (*Log, error) {
 		l.outputs = append(l.outputs, newOutput(l, o))
 	}
 	return l, nil
-}
-
-func def[T comparable](p *T, v T) {
-	var zero T
-	if *p == zero {
-		*p = v
-	}
 }
 
 // Record returns once the events are durable in the files and handed to every other output that is required. Any error

@@ -1,6 +1,7 @@
 package audit
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -46,11 +47,9 @@ func Syslog(c SyslogConfig) (Sink, error) {
 	}
 	c.TLS = c.TLS.Clone()
 	c.TLS.MinVersion = max(c.TLS.MinVersion, tls.VersionTLS12)
-	if c.TLS.ServerName == "" {
-		c.TLS.ServerName = host
-	}
-	def(&c.Timeout, 5*time.Second)
-	def(&c.answer, answerTime)
+	c.TLS.ServerName = cmp.Or(c.TLS.ServerName, host)
+	c.Timeout = cmp.Or(c.Timeout, 5*time.Second)
+	c.answer = cmp.Or(c.answer, answerTime)
 	return &syslog{c: c}, nil
 }
 

@@ -12,6 +12,7 @@
 package ca
 
 import (
+	"cmp"
 	"context"
 	"crypto"
 	"crypto/ecdsa"
@@ -119,9 +120,7 @@ func New(cfg Config) (*CA, error) {
 	if cfg.Now == nil {
 		cfg.Now = time.Now
 	}
-	if cfg.Log == nil {
-		cfg.Log = slog.New(slog.DiscardHandler)
-	}
+	cfg.Log = cmp.Or(cfg.Log, slog.New(slog.DiscardHandler))
 	setDefault(&cfg.X509TTL, identity.DefaultX509TTL)
 	setDefault(&cfg.JWTTTL, identity.DefaultJWTTL)
 	setDefault(&cfg.IssuerTTL, max(DefaultIssuerTTL, 2*cfg.X509TTL))

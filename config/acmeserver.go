@@ -1,6 +1,7 @@
 package config
 
 import (
+	"cmp"
 	"net/netip"
 	"net/url"
 	"strings"
@@ -40,12 +41,8 @@ func (a *ACMEServer) complete() {
 	if a.Listen == "" {
 		return
 	}
-	if a.HTTPPort == 0 {
-		a.HTTPPort = 80
-	}
-	if a.TLSPort == 0 {
-		a.TLSPort = 443
-	}
+	a.HTTPPort = cmp.Or(a.HTTPPort, 80)
+	a.TLSPort = cmp.Or(a.TLSPort, 443)
 }
 
 func (a *ACMEServer) validate(f *faults) {

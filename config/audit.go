@@ -1,6 +1,7 @@
 package config
 
 import (
+	"cmp"
 	"path"
 	"time"
 )
@@ -44,12 +45,8 @@ func (a *Audit) complete(dataDir string) {
 		a.File = &AuditFile{}
 	}
 	def(&a.File.Dir, path.Join(dataDir, "audit"))
-	if a.File.MaxSize == 0 {
-		a.File.MaxSize = 64 << 20
-	}
-	if a.File.Reserve == 0 {
-		a.File.Reserve = 8 << 20
-	}
+	a.File.MaxSize = cmp.Or(a.File.MaxSize, 64<<20)
+	a.File.Reserve = cmp.Or(a.File.Reserve, 8<<20)
 	defDuration(&a.File.Keep, 90*24*time.Hour)
 	defDuration(&a.Deadline, 2*time.Second)
 }

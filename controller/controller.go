@@ -9,6 +9,7 @@
 package controller
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -137,9 +138,7 @@ func (c *Config) validate() error {
 
 // Run does its work until ctx ends; it then returns nil.
 func Run(ctx context.Context, cfg Config) error {
-	if cfg.Resync == 0 {
-		cfg.Resync = defaultResync
-	}
+	cfg.Resync = cmp.Or(cfg.Resync, defaultResync)
 	if err := cfg.validate(); err != nil {
 		return err
 	}

@@ -1,6 +1,7 @@
 package controller
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -130,10 +131,7 @@ type shortName struct{ namespace, service string }
 // checkDNS refuses the DNS name of a service in another namespace. The caller must also check that the returned service
 // does not exist. If it does not, db.prod is an ordinary external name like example.org.
 func checkDNS(name, pinned string) (unless shortName, err error) {
-	ns := nsPart
-	if pinned != "" {
-		ns = pinned
-	}
+	ns := cmp.Or(pinned, nsPart)
 	labels := strings.Split(strings.ReplaceAll(name, nsPart, ns), ".")
 	ours := func(l string) bool { return l == ns }
 	last := labels[len(labels)-1]

@@ -4,6 +4,7 @@ package deploy
 
 import (
 	"bytes"
+	"cmp"
 	"embed"
 	"errors"
 	"fmt"
@@ -171,8 +172,8 @@ func Removable(o Options) ([]byte, error) {
 }
 
 func prepare(o *Options) (*chartFile, map[string]any, error) {
-	orDefault(&o.Release, "countersign")
-	orDefault(&o.Namespace, "countersign")
+	o.Release = cmp.Or(o.Release, "countersign")
+	o.Namespace = cmp.Or(o.Namespace, "countersign")
 	if !regexp.MustCompile(`^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$`).MatchString(o.Namespace) {
 		return nil, nil, fmt.Errorf("%w: %q is not a valid namespace name", identity.ErrInvalid, o.Namespace)
 	}
@@ -180,9 +181,7 @@ func prepare(o *Options) (*chartFile, map[string]any, error) {
 	if err := decode("Chart.yaml", &chart); err != nil {
 		return nil, nil, err
 	}
-	if o.KubeVersion == "" {
-		o.KubeVersion = oldest
-	}
+	o.KubeVersion = cmp.Or(o.KubeVersion, oldest)
 	v, err := semver.NewVersion(o.KubeVersion)
 	if err != nil {
 		return nil, nil, fmt.Errorf("%w: %q is not a valid Kubernetes version (expected a version such as 1.37.2)",
@@ -205,12 +204,6 @@ func prepare(o *Options) (*chartFile, map[string]any, error) {
 		o.Namespace = name
 	}
 	return &chart, values, checkValues(values)
-}
-
-func orDefault(s *string, to string) {
-	if *s == "" {
-		*s = to
-	}
 }
 
 func decode(name string, into any) error {

@@ -137,10 +137,7 @@ func checkValues(values map[string]any) error {
 	var walk func(*jsonschema.ValidationError)
 	walk = func(e *jsonschema.ValidationError) {
 		if len(e.Causes) == 0 {
-			where := strings.Join(e.InstanceLocation, ".")
-			if where == "" {
-				where = "the values"
-			}
+			where := cmp.Or(strings.Join(e.InstanceLocation, "."), "the values")
 			faults = append(faults, where+": "+e.ErrorKind.LocalizedString(p))
 		}
 		for _, c := range e.Causes {

@@ -125,32 +125,21 @@ func (c Config) withDefaults() (Config, error) {
 	need(c.Machine != nil, "Machine is nil")
 	need(c.Listener != nil, "Listener is nil")
 	need(c.Dial != nil, "Dial is nil")
-	if c.Log == nil {
-		c.Log = slog.New(slog.DiscardHandler)
-	}
-	def := func(d *time.Duration, v time.Duration) {
-		if *d == 0 {
-			*d = v
-		}
-	}
-	def(&c.MaxHeartbeatTimeout, DefaultMaxHeartbeatTimeout)
-	def(&c.HeartbeatTimeout, min(time.Second, c.MaxHeartbeatTimeout))
+	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
+	c.MaxHeartbeatTimeout = cmp.Or(c.MaxHeartbeatTimeout, DefaultMaxHeartbeatTimeout)
+	c.HeartbeatTimeout = cmp.Or(c.HeartbeatTimeout, min(time.Second, c.MaxHeartbeatTimeout))
 	c.MaxHeartbeatTimeout = max(c.MaxHeartbeatTimeout, c.HeartbeatTimeout)
-	def(&c.LeaseTimeout, c.HeartbeatTimeout)
-	def(&c.LeaderWait, 10*time.Second)
-	def(&c.RPCTimeout, 5*time.Second)
-	def(&c.StableFor, 2*time.Second)
-	def(&c.SnapshotInterval, 30*time.Second)
-	def(&c.CompareInterval, 10*time.Second)
+	c.LeaseTimeout = cmp.Or(c.LeaseTimeout, c.HeartbeatTimeout)
+	c.LeaderWait = cmp.Or(c.LeaderWait, 10*time.Second)
+	c.RPCTimeout = cmp.Or(c.RPCTimeout, 5*time.Second)
+	c.StableFor = cmp.Or(c.StableFor, 2*time.Second)
+	c.SnapshotInterval = cmp.Or(c.SnapshotInterval, 30*time.Second)
+	c.CompareInterval = cmp.Or(c.CompareInterval, 10*time.Second)
 	c.DivergedDir = cmp.Or(c.DivergedDir, filepath.Join(c.Dir, "diverged"))
-	def(&c.PurgeAfter, 15*time.Minute)
-	def(&c.commitTimeout, 100*time.Millisecond)
-	if c.SnapshotThreshold == 0 {
-		c.SnapshotThreshold = 8192
-	}
-	if c.TrailingLogs == 0 {
-		c.TrailingLogs = 10240
-	}
+	c.PurgeAfter = cmp.Or(c.PurgeAfter, 15*time.Minute)
+	c.commitTimeout = cmp.Or(c.commitTimeout, 100*time.Millisecond)
+	c.SnapshotThreshold = cmp.Or(c.SnapshotThreshold, 8192)
+	c.TrailingLogs = cmp.Or(c.TrailingLogs, 10240)
 	need(c.HeartbeatTimeout >= 20*time.Millisecond, "HeartbeatTimeout is below 20ms")
 	need(c.LeaseTimeout >= 5*time.Millisecond && c.LeaseTimeout <= c.HeartbeatTimeout,
 		"LeaseTimeout is not between 5ms and HeartbeatTimeout")

@@ -17,6 +17,7 @@
 package store
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -96,9 +97,7 @@ func Open(c Config) (*Store, error) {
 		dir: c.Dir, td: c.TrustDomain, log: c.Log, wipeDue: retry.NewSignal(),
 		watchers: make(map[*watcher]struct{}), stopped: make(chan struct{}), closed: make(chan struct{}),
 	}
-	if s.log == nil {
-		s.log = slog.New(slog.DiscardHandler)
-	}
+	s.log = cmp.Or(s.log, slog.New(slog.DiscardHandler))
 	if err := durable.PrivateDir(c.Dir); err != nil {
 		return nil, fmt.Errorf("opening the state directory: %w", err)
 	}

@@ -1,6 +1,7 @@
 package workloadapi
 
 import (
+	"cmp"
 	"fmt"
 	"log/slog"
 	"sync"
@@ -82,9 +83,7 @@ func (l Limits) withDefaults() (Limits, error) {
 		if *f.v < 0 {
 			return l, fmt.Errorf("%w: a Workload API limit is %d, but must not be negative", identity.ErrInvalid, *f.v)
 		}
-		if *f.v == 0 {
-			*f.v = f.def
-		}
+		*f.v = cmp.Or(*f.v, f.def)
 	}
 	return l, nil
 }

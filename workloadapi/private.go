@@ -1,6 +1,7 @@
 package workloadapi
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os"
@@ -35,9 +36,7 @@ func (s *Server) Open(path string, mode os.FileMode, who string, attest attestor
 			"This is a bug in the calling program",
 			identity.ErrInvalid)
 	}
-	if mode == 0 {
-		mode = 0o777
-	}
+	mode = cmp.Or(mode, 0o777)
 	socket, err := s.listen(path, mode)
 	if err != nil {
 		return nil, err

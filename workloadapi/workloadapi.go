@@ -10,6 +10,7 @@
 package workloadapi
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -150,15 +151,11 @@ func New(c Config) (*Server, error) {
 				"bug in the calling program",
 			identity.ErrInvalid)
 	}
-	if c.Log == nil {
-		c.Log = slog.New(slog.DiscardHandler)
-	}
+	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
 	if c.Now == nil {
 		c.Now = time.Now
 	}
-	if c.Mode == 0 {
-		c.Mode = 0o777
-	}
+	c.Mode = cmp.Or(c.Mode, 0o777)
 	limits, err := c.Limits.withDefaults()
 	if err != nil {
 		return nil, err

@@ -2,6 +2,7 @@ package kube
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -60,7 +61,7 @@ type Home struct {
 
 // NewHome checks the configuration. It makes no request.
 func NewHome(cfg HomeConfig) (*Home, error) {
-	orDefault(&cfg.RequestTimeout, homeTimeout)
+	cfg.RequestTimeout = cmp.Or(cfg.RequestTimeout, homeTimeout)
 	if cfg.Cluster == "" || cfg.Kubeconfig == "" || cfg.Now == nil ||
 		cfg.StatefulSet != "" && (cfg.Namespace == "" || cfg.OwnToken == nil) {
 		return nil, fmt.Errorf("%w: kube.HomeConfig needs Cluster, Kubeconfig and Now. If StatefulSet is set, it "+

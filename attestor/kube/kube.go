@@ -22,6 +22,7 @@
 package kube
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -124,13 +125,13 @@ func New(cfg Config) (*Verifier, error) {
 		return nil, errors.New("creating the Kubernetes token verifier: limits and intervals must not be negative. " +
 			"This is a bug in the calling program")
 	}
-	orDefault(&cfg.MaxTombstones, 16384)
-	orDefault(&cfg.FetchInterval, 10*time.Second)
-	orDefault(&cfg.RefreshInterval, 5*time.Minute)
-	orDefault(&cfg.RequestTimeout, 3*time.Second)
-	orDefault(&cfg.ListTimeout, 15*time.Second)
-	orDefault(&cfg.WatchTime, 5*time.Minute)
-	orDefault(&cfg.RetryInterval, time.Second)
+	cfg.MaxTombstones = cmp.Or(cfg.MaxTombstones, 16384)
+	cfg.FetchInterval = cmp.Or(cfg.FetchInterval, 10*time.Second)
+	cfg.RefreshInterval = cmp.Or(cfg.RefreshInterval, 5*time.Minute)
+	cfg.RequestTimeout = cmp.Or(cfg.RequestTimeout, 3*time.Second)
+	cfg.ListTimeout = cmp.Or(cfg.ListTimeout, 15*time.Second)
+	cfg.WatchTime = cmp.Or(cfg.WatchTime, 5*time.Minute)
+	cfg.RetryInterval = cmp.Or(cfg.RetryInterval, time.Second)
 	v := &Verifier{cfg: cfg, changed: retry.NewSignal()}
 	v.known, _ = lru.New[[sha256.Size]byte, *contents](maxKnown) // fails only for a size that is not positive
 	v.containers, _ = lru.New[containerKey, []identity.Selector](maxContainers)
@@ -139,12 +140,6 @@ func New(cfg Config) (*Verifier, error) {
 	v.clusters.Store(&clusterSet{})
 	v.providers.Store(&providerSet{})
 	return v, nil
-}
-
-func orDefault[T ~int | ~int64](p *T, v T) {
-	if *p == 0 {
-		*p = v
-	}
 }
 
 // SetClusters replaces the clusters whose tokens are accepted. An unchanged cluster keeps its fetched keys, pods and

@@ -5,6 +5,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"flag"
 	"fmt"
@@ -133,9 +134,7 @@ func parse(ctx context.Context, args []string, stderr io.Writer) (*options, erro
 	if seconds == "" {
 		seconds = git("log", "-1", "--format=%ct")
 	}
-	if seconds == "" {
-		seconds = "0"
-	}
+	seconds = cmp.Or(seconds, "0")
 	n, err := strconv.ParseInt(seconds, 10, 64)
 	if err != nil || n < 0 {
 		return nil, fmt.Errorf("SOURCE_DATE_EPOCH %q must be a number of seconds since 1970", seconds)
@@ -188,10 +187,7 @@ func makeAll(ctx context.Context, o *options, stdout io.Writer) error {
 
 // writeValues writes the chart values that select exactly these images.
 func writeValues(o *options, stdout io.Writer) error {
-	registry := o.repo
-	if o.push != "" {
-		registry = o.push
-	}
+	registry := cmp.Or(o.push, o.repo)
 	file := filepath.Join(o.out, "values.yaml")
 	if err := os.WriteFile(file, fmt.Appendf(nil, "image: {registry: %q, tag: %q}\n", registry, o.tag()),
 		0o644); err != nil {

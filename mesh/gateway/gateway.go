@@ -74,9 +74,7 @@ func New(cfg Config) (*Gateway, error) {
 		return nil, errors.New("the gateway's connection limit must not be negative. Omit it to use the default")
 	}
 	cfg.MaxConnections, cfg.Drain = cmp.Or(cfg.MaxConnections, 8192), cmp.Or(cfg.Drain, 20*time.Second)
-	if cfg.Log == nil {
-		cfg.Log = slog.New(slog.DiscardHandler)
-	}
+	cfg.Log = cmp.Or(cfg.Log, slog.New(slog.DiscardHandler))
 	return &Gateway{
 		cfg: cfg, maxWaiting: maxWaiting, patience: 10 * time.Second, logged: map[string]time.Time{},
 		lookups: lookups{seed: maphash.MakeSeed(), asking: map[string]int{}, exported: map[string]bool{}},

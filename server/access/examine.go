@@ -1,6 +1,7 @@
 package access
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -111,9 +112,7 @@ func (s *Service) tighteningAdvice(e *identity.Entry) string {
 	if len(names) > 3 {
 		some += fmt.Sprintf(" and %d more", len(names)-3)
 	}
-	if some == "" {
-		some = "none is registered now"
-	}
+	some = cmp.Or(some, "none is registered now")
 	return fmt.Sprintf(
 		"limit the entry to the intended %s (%s): `%sNAME`. For each additional one, run: `countersign entry "+
 			"create%s%sNAME%s`", what, some, update, selectors, add, rest)

@@ -1,6 +1,7 @@
 package secrets
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -337,9 +338,7 @@ func (s *Service) Describe(ctx context.Context, p Principal, name string) (_ []s
 
 // List returns a page of the names under a prefix (empty: all). It omits those that a narrower denial or guard hides.
 func (s *Service) List(ctx context.Context, p Principal, prefix, after string) (_ *secretv1.ListResponse, err error) {
-	if prefix == "" {
-		prefix = secret.Root
-	}
+	prefix = cmp.Or(prefix, secret.Root)
 	defer func() { s.recordRefusal(ctx, &p, audit.ListSecrets, prefix, err) }()
 	g, err := s.Authorize(p, prefix, secret.List)
 	if err != nil {

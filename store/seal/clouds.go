@@ -3,6 +3,7 @@
 package seal
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -148,9 +149,7 @@ func splitURI(rest string, allowed ...string) (name string, attrs map[string]str
 		return "", nil, fmt.Errorf("the URI is malformed")
 	}
 	name = u.Opaque
-	if name == "" {
-		name = u.Path
-	}
+	name = cmp.Or(name, u.Path)
 	if name, err = url.PathUnescape(name); err != nil || name == "" {
 		return "", nil, fmt.Errorf("the URI does not specify a key")
 	}

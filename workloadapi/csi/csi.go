@@ -121,15 +121,11 @@ func New(c Config) (*Driver, error) {
 }
 
 func newDriver(c Config, h hooks) (*Driver, error) {
-	if c.Log == nil {
-		c.Log = slog.New(slog.DiscardHandler)
-	}
+	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
 	if c.Forget == nil {
 		c.Forget = func(string) {}
 	}
-	if c.Version == "" {
-		c.Version = "dev"
-	}
+	c.Version = cmp.Or(c.Version, "dev")
 	d := &Driver{cfg: c, log: c.Log, volumes: map[string]*volume{}, busy: map[string]struct{}{}, mounts: h.mounts,
 		waitLimit: waitLimit, minRetry: retryFirst, clockEvery: checkClockEvery, now: time.Now,
 		step: func(string) error { return nil }, background: context.Background(), incomplete: errNotServed,

@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -184,10 +185,7 @@ func sealTables(s *adminv1.SealStatusResponse) []cli.Table {
 	members := cli.Table{Header: []string{"MEMBER", "DATA KEYS", "KEY-ENCRYPTION KEY"}}
 	members.Advice = []string{"KEY-ENCRYPTION KEY"}
 	for _, m := range s.Members {
-		kek := m.Kek
-		if m.Problem != "" {
-			kek = m.Problem
-		}
+		kek := cmp.Or(m.Problem, m.Kek)
 		members.Rows = append(members.Rows, []string{m.Id, ranges(m.Terms), orDash(kek)})
 	}
 	old := cli.Table{

@@ -1,6 +1,7 @@
 package issuance
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -169,9 +170,7 @@ func clampTTL(ttl, standard time.Duration, e *identity.Entry, until, now time.Ti
 	if until.IsZero() {
 		return ttl
 	}
-	if ttl == 0 {
-		ttl = standard
-	}
+	ttl = cmp.Or(ttl, standard)
 	return max(min(ttl, until.Sub(now)), identity.MinTTL)
 }
 

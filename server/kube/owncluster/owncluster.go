@@ -3,6 +3,7 @@
 package owncluster
 
 import (
+	"cmp"
 	"context"
 	"encoding/pem"
 	"errors"
@@ -301,10 +302,7 @@ func (s *Service) Register(ctx context.Context) error {
 	if err := s.checkNotJoined(ctx); err != nil {
 		return err
 	}
-	audience := h.Audience
-	if audience == "" {
-		audience = homeAudience
-	}
+	audience := cmp.Or(h.Audience, homeAudience)
 	issuer, err := h.API.Issuer(ctx)
 	if err != nil {
 		return fmt.Errorf("registering Kubernetes cluster %q: %w", h.Cluster, err)

@@ -1,6 +1,7 @@
 package secretfile
 
 import (
+	"cmp"
 	"encoding/base64"
 	"regexp"
 	"strings"
@@ -65,9 +66,7 @@ func (p *parser) manifest(n *yaml.Node, kind string) {
 		return
 	}
 	namespace, name := text(field(metadata, "namespace")), text(field(metadata, "name"))
-	if namespace == "" {
-		namespace = p.Namespace
-	}
+	namespace = cmp.Or(namespace, p.Namespace)
 	path := namespace + "/" + name
 	switch why := skippedTypes[text(field(n, "type"))]; {
 	case !isKubeName(name):

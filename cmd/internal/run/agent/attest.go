@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"crypto"
 	"fmt"
@@ -96,9 +97,7 @@ func joinToken(ctx context.Context, conf *agent.Config, c *config.Agent) error {
 	if len(conf.Servers) == 0 {
 		conf.Servers = last.Addresses
 	}
-	if conf.Pin == "" {
-		conf.Pin = last.Pin
-	}
+	conf.Pin = cmp.Or(conf.Pin, last.Pin)
 	conf.Credential = agent.JoinTokens(func() (node.Token, error) {
 		t, err := read()
 		// the file is missing or half written, and the previous token may still be valid

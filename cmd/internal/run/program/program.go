@@ -1,6 +1,7 @@
 package program
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -51,9 +52,7 @@ func lookPath(name string) (string, error) {
 	}
 	var failure error = &exec.Error{Name: name, Err: exec.ErrNotFound}
 	for dir := range strings.SplitSeq(dirs, ":") {
-		if dir == "" {
-			dir = "."
-		}
+		dir = cmp.Or(dir, ".")
 		path, err := exec.LookPath(dir + "/" + name)
 		if err == nil {
 			return path, nil

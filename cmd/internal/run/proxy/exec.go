@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -121,9 +122,7 @@ func (s *Service) environment(env []string) []string {
 		case a.path != "":
 			env = append(env, name+"="+a.path)
 		default:
-			if a.host == "" {
-				a.host = "127.0.0.1"
-			}
+			a.host = cmp.Or(a.host, "127.0.0.1")
 			env = append(env, name+"="+a.String(), name+"_HOST="+a.host, name+"_PORT="+strconv.Itoa(int(a.port)))
 		}
 	}

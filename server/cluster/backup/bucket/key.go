@@ -2,6 +2,7 @@ package bucket
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -46,9 +47,7 @@ func FindKey(file string, env func(string) string) (Key, error) {
 	} else {
 		profile = ""
 	}
-	if profile == "" {
-		profile = "default"
-	}
+	profile = cmp.Or(profile, "default")
 	info, err := os.Stat(file)
 	switch {
 	case err != nil:

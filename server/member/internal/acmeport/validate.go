@@ -2,6 +2,7 @@ package acmeport
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -39,10 +40,7 @@ const (
 
 // validation returns the context of a validation. It outlasts the request, because a failure is final.
 func (r *request) validation() (context.Context, context.CancelFunc) {
-	limit := r.cfg.Network.Timeout
-	if limit == 0 {
-		limit = validationTime
-	}
+	limit := cmp.Or(r.cfg.Network.Timeout, validationTime)
 	return context.WithTimeout(context.WithoutCancel(r.ctx), limit)
 }
 
