@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -211,9 +212,7 @@ func (m *mirror) replace(all []*identity.Entry) {
 		}
 		changed = append(changed, e)
 	}
-	for _, gone := range old {
-		changed = append(changed, gone)
-	}
+	changed = slices.AppendSeq(changed, maps.Values(old)) // these are gone
 	// The first list is no change. An entry in it may lack its resource only because the members were restored into a
 	// new kube cluster, so it must stay.
 	if !m.listed {
@@ -251,10 +250,7 @@ func (m *mirror) list(ctx context.Context) ([]*identity.Entry, error) {
 func (m *mirror) of(owner string) []*identity.Entry {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	var out []*identity.Entry
-	for _, e := range m.byOwner[owner] {
-		out = append(out, e)
-	}
+	out := slices.Collect(maps.Values(m.byOwner[owner]))
 	slices.SortFunc(out, func(a, b *identity.Entry) int { return strings.Compare(a.ID, b.ID) })
 	return out
 }

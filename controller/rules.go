@@ -61,29 +61,12 @@ func ends(s string) (head, tail string, placeholder bool) {
 
 // overlap reports whether two ID templates could come to the same ID.
 func overlap(a, b string) bool {
-	x, y := pathOf(a), pathOf(b)
-	if len(x) != len(y) {
-		return false
-	}
-	for i := range x {
-		if !mayEqual(x[i], y[i]) {
-			return false
-		}
-	}
-	return true
+	return slices.EqualFunc(pathOf(a), pathOf(b), mayEqual)
 }
 
 // below reports whether a template could yield an ID that has an ID of the shape as its prefix.
 func below(template, shape []string) bool {
-	if len(template) < len(shape) {
-		return false
-	}
-	for i := range shape {
-		if !mayEqual(template[i], shape[i]) {
-			return false
-		}
-	}
-	return true
+	return len(template) >= len(shape) && slices.EqualFunc(template[:len(shape)], shape, mayEqual)
 }
 
 // ownOnly reports whether the template includes both namespace and service account, so that no pod can get another's ID

@@ -3,6 +3,7 @@ package raft
 import (
 	"context"
 	"log/slog"
+	"maps"
 	"math"
 	"slices"
 	"strconv"
@@ -159,11 +160,7 @@ func (c *pilot) recordRound(
 	defer c.mu.Unlock()
 	gap := !c.asked.IsZero() && since(c.asked, now) > 2*(healthWait+c.every)+time.Second
 	c.asked = now
-	for id := range c.seen {
-		if servers[id] == nil {
-			delete(c.seen, id)
-		}
-	}
+	maps.DeleteFunc(c.seen, func(id hraft.ServerID, _ *contact) bool { return servers[id] == nil })
 	for id, s := range servers {
 		k := c.seen[id]
 		if k == nil || k.address != s.Address { // start over for a member that was added again or moved

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"fmt"
 	"log/slog"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -325,10 +327,7 @@ func (a *admission) dropIdleAccounts() {
 // closeConns closes the connections that match.
 func (a *admission) closeConns(match func(*conn) bool) {
 	a.mu.Lock()
-	var out []*conn
-	for c := range a.conns {
-		out = append(out, c)
-	}
+	out := slices.Collect(maps.Keys(a.conns))
 	a.mu.Unlock()
 	for _, c := range out {
 		if match(c) {

@@ -2,6 +2,8 @@ package relay
 
 import (
 	"context"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -51,9 +53,7 @@ func (k *Link) Close() {
 func (k *Link) Take() (out []*nodev1.SyncRequest) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	for _, m := range k.outbox {
-		out = append(out, m)
-	}
+	out = slices.Collect(maps.Values(k.outbox))
 	k.outbox = nil
 	return out
 }

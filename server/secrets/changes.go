@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 	"sync"
 
@@ -200,9 +201,7 @@ func (w *watcher) notify(name string) {
 func (x *watchers) takePending(w *watcher) (names []string) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	for name := range w.pending {
-		names = append(names, name)
-	}
+	names = slices.Collect(maps.Keys(w.pending))
 	w.pending = map[string]bool{}
 	return names
 }

@@ -134,10 +134,7 @@ func (c *Cache) ListUses(own *trust.AgentSVID, now time.Time) (uses []*nodev1.Ac
 	if own != nil {
 		use(own.Authority).Svids++
 	}
-	out := make([]*nodev1.Ack_Use, 0, len(by))
-	for _, u := range by {
-		out = append(out, u)
-	}
+	out := slices.Collect(maps.Values(by))
 	slices.SortFunc(out, func(a, b *nodev1.Ack_Use) int { return cmp.Compare(a.Authority, b.Authority) })
 	return out, c.uses.since
 }

@@ -2,6 +2,7 @@ package admin
 
 import (
 	"bufio"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -72,12 +73,7 @@ func timeCell(t *timestamppb.Timestamp) string {
 }
 
 // orDash fills an empty cell of a table.
-func orDash(s string) string {
-	if s == "" {
-		return "-"
-	}
-	return s
-}
+func orDash(s string) string { return cmp.Or(s, "-") }
 
 // oneLine puts untrusted text on one line, without terminal control characters. The result goes into a table, so quotes
 // need no escaping.

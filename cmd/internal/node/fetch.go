@@ -3,8 +3,10 @@ package node
 import (
 	"context"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -248,9 +250,7 @@ func fetchBundles(w *workload) *cobra.Command {
 						r.X509 = append(r.X509, cert.Raw)
 					}
 					if jb, ok := js.Get(b.TrustDomain()); ok {
-						for kid := range jb.JWTAuthorities() {
-							r.JWT = append(r.JWT, kid)
-						}
+						r.JWT = slices.Collect(maps.Keys(jb.JWTAuthorities()))
 					}
 					rows = append(rows, r)
 				}

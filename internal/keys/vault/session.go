@@ -1,6 +1,7 @@
 package vault
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -298,7 +299,7 @@ func (c *Client) obtainToken(ctx context.Context, now time.Time) (session, error
 		if err != nil {
 			return session{}, fmt.Errorf("reading the service account's token: %w", err)
 		}
-		return c.exchange(ctx, now, mount(cfg.Kubernetes.Mount, "kubernetes"),
+		return c.exchange(ctx, now, cmp.Or(cfg.Kubernetes.Mount, "kubernetes"),
 			map[string]string{"role": cfg.Kubernetes.Role, "jwt": jwt})
 	}
 	token, err := readSecret(c.cfg.TokenFile, true)
@@ -340,7 +341,7 @@ func (c *Client) exchangeSecretID(ctx context.Context, now time.Time) (session, 
 	if err != nil {
 		return session{}, fmt.Errorf("reading the secret ID: %w", err)
 	}
-	s, err := c.exchange(ctx, now, mount(role.Mount, "approle"),
+	s, err := c.exchange(ctx, now, cmp.Or(role.Mount, "approle"),
 		map[string]string{"role_id": role.RoleID, "secret_id": secret})
 	c.rejected = rejectedLogin{}
 	if isRejection(err) {
@@ -352,13 +353,6 @@ func (c *Client) exchangeSecretID(ctx context.Context, now time.Time) (session, 
 
 // isRejection reports whether the server has rejected a login. A wrong secret ID gets status 400.
 func isRejection(err error) bool { return errors.Is(err, ErrInvalid) || errors.Is(err, ErrDenied) }
-
-func mount(m, def string) string {
-	if m == "" {
-		return def
-	}
-	return m
-}
 
 func (c *Client) exchange(ctx context.Context, now time.Time, mount string, in map[string]string) (session, error) {
 	var a answer

@@ -1,6 +1,9 @@
 package failures
 
-import "time"
+import (
+	"maps"
+	"time"
+)
 
 const (
 	// A caller is reported after minRefusals that are some time apart, so that a short burst counts once. That time is
@@ -49,9 +52,5 @@ func makeRoom[K comparable, S interface{ ended(time.Duration) bool }](callers ma
 	if len(callers) < maxCallers {
 		return
 	}
-	for key, s := range callers {
-		if s.ended(now) {
-			delete(callers, key)
-		}
-	}
+	maps.DeleteFunc(callers, func(_ K, s S) bool { return s.ended(now) })
 }

@@ -496,14 +496,6 @@ func (h *hub) ConnectedAgents() int {
 	return n
 }
 
-func keys[K comparable, V any](m map[K]V) []K {
-	out := make([]K, 0, len(m))
-	for k := range m {
-		out = append(out, k)
-	}
-	return out
-}
-
 // PodChanged rechecks the workload of a pod, or all workloads of the namespace if podUID is empty.
 func (h *hub) PodChanged(cluster, namespace, podUID string) {
 	concerned := map[*watch]struct{}{}
@@ -514,7 +506,7 @@ func (h *hub) PodChanged(cluster, namespace, podUID string) {
 	h.mu.Lock()
 	h.collectWatches([]identity.Selector{identity.Selector("k8s:cluster:" + cluster), which}, concerned)
 	h.mu.Unlock()
-	h.recheck(keys(concerned))
+	h.recheck(slices.Collect(maps.Keys(concerned)))
 }
 
 // CountWorkloads returns how many workloads have all the selectors.

@@ -1,6 +1,7 @@
 package push
 
 import (
+	"maps"
 	"slices"
 
 	"countersign.io/countersign/identity"
@@ -67,7 +68,7 @@ func (h *hub) Apply(changes []identity.Change) {
 		}
 	}
 	h.mu.Unlock()
-	h.recheck(keys(concerned))
+	h.recheck(slices.Collect(maps.Keys(concerned)))
 }
 
 // collectProvisional adds the workloads that may have kept their SVIDs because of an entry that they do not hold.

@@ -3,6 +3,7 @@ package push
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
 	"time"
 
@@ -62,7 +63,7 @@ func (s *Service) CheckPods(cluster string) {
 	s.hub.collectWatches([]identity.Selector{identity.Selector("k8s:cluster:" + cluster)}, concerned)
 	s.hub.mu.Unlock()
 
-	for chunk := range slices.Chunk(keys(concerned), recheckChunk) {
+	for chunk := range slices.Chunk(slices.Collect(maps.Keys(concerned)), recheckChunk) {
 		s.hub.mu.Lock()
 		for _, w := range chunk {
 			s.checkPod(w)
@@ -158,7 +159,7 @@ func (s *Service) lookUpPods(sess *Session) {
 func (s *Service) missingOf(sess *Session) []*watch {
 	s.hub.mu.Lock()
 	defer s.hub.mu.Unlock()
-	round := keys(sess.missing.watches)
+	round := slices.Collect(maps.Keys(sess.missing.watches))
 	if len(round) == 0 {
 		sess.missing = missingPods{}
 	}

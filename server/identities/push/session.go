@@ -2,6 +2,7 @@ package push
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -183,7 +184,7 @@ func (s *Session) wasSent(td string) bool {
 
 // handles lists a set of handles in order.
 func handles[V any](set map[uint64]V) []uint64 {
-	out := keys(set)
+	out := slices.Collect(maps.Keys(set))
 	slices.Sort(out)
 	return out
 }

@@ -20,7 +20,7 @@ func (s *Service) Workloads(agentID string) iter.Seq[livesvids.Workload] {
 		agents := []string{agentID}
 		if agentID == "" {
 			s.hub.mu.Lock()
-			agents = keys(s.hub.byAgent)
+			agents = slices.Collect(maps.Keys(s.hub.byAgent))
 			s.hub.mu.Unlock()
 		}
 		for _, id := range agents {

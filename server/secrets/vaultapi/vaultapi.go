@@ -319,12 +319,7 @@ func below(path, folder string) (rest string, ok bool) {
 
 // noWrapping reports whether the header's values all say "none", as some clients' do by default.
 func noWrapping(values []string) bool {
-	for _, v := range values {
-		if v != "" && v != "0" {
-			return false
-		}
-	}
-	return true
+	return !slices.ContainsFunc(values, func(v string) bool { return v != "" && v != "0" })
 }
 
 // only refuses any other verb.
