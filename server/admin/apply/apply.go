@@ -15,6 +15,7 @@ import (
 	"runtime/debug"
 	"strings"
 
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
@@ -96,30 +97,16 @@ type Service struct {
 	memory *budget
 	// Each method works on a copy of all stored records, and so serves one call at a time. The turns are separate so
 	// that no Apply waits for a read.
-	exporting, diffing, applying turn
+	exporting, diffing, applying *semaphore.Weighted
 }
 
 // New starts nothing. The runtime's memory limit must be set already.
 func New(state State, cfg Config) *Service {
 	return &Service{
 		cfg: cfg, state: state, memory: newBudget(debug.SetMemoryLimit(-1)),
-		exporting: make(turn, 1), diffing: make(turn, 1), applying: make(turn, 1),
+		exporting: semaphore.NewWeighted(1), diffing: semaphore.NewWeighted(1), applying: semaphore.NewWeighted(1),
 	}
 }
-
-// turn is a mutex for which a call waits only as long as its caller does.
-type turn chan struct{}
-
-func (t turn) take(ctx context.Context) error {
-	select {
-	case t <- struct{}{}:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-}
-
-func (t turn) release() { <-t }
 
 // readAll returns the values of all records at one revision, by kind.
 func (s *Service) readAll() (all map[*manifest.Kind][]any, revision uint64) {
@@ -154,10 +141,10 @@ func (s *Service) Export(req *adminv1.ExportRequest, stream grpc.ServerStreaming
 }
 
 func (s *Service) exported(ctx context.Context, memory *lease, owner string) ([]manifest.Record, error) {
-	if err := s.exporting.take(ctx); err != nil {
+	if err := s.exporting.Acquire(ctx, 1); err != nil {
 		return nil, err
 	}
-	defer s.exporting.release()
+	defer s.exporting.Release(1)
 
 	all, _ := s.readAll()
 	var records []manifest.Record
@@ -225,10 +212,10 @@ func (s *Service) runInTurn(ctx context.Context, memory *lease, options *adminv1
 	if dry {
 		queue = s.diffing
 	}
-	if err := queue.take(ctx); err != nil {
+	if err := queue.Acquire(ctx, 1); err != nil {
 		return nil, err
 	}
-	defer queue.release()
+	defer queue.Release(1)
 	if err := memory.pin(true); err != nil {
 		return nil, err
 	}
