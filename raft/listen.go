@@ -309,14 +309,7 @@ func (t *trackedConn) Close() error {
 	return t.Conn.Close()
 }
 
-func (t *trackedConn) ended() bool {
-	select {
-	case <-t.done:
-		return true
-	default:
-		return false
-	}
-}
+func (t *trackedConn) ended() bool { return retry.Closed(t.done) }
 
 // recordLeaderTerm records that the peer claims to lead in the term.
 func (t *trackedConn) recordLeaderTerm(term uint64) {

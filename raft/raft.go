@@ -210,14 +210,7 @@ func (n *Node) fail(err error) {
 }
 
 // hasFailed reports whether the node has stopped by itself.
-func (n *Node) hasFailed() bool {
-	select {
-	case <-n.failed:
-		return true
-	default:
-		return false
-	}
-}
+func (n *Node) hasFailed() bool { return retry.Closed(n.failed) }
 
 // Run waits until ctx ends (nil) or the node cannot go on by itself: the state machine stopped, the
 // listener failed, or another process runs as this member. It closes nothing.

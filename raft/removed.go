@@ -5,6 +5,8 @@ import (
 	"errors"
 	"slices"
 	"sync"
+
+	"countersign.io/countersign/internal/task/retry"
 )
 
 var errRemoved = errors.New("this member was removed from the cluster")
@@ -18,14 +20,7 @@ type removal struct {
 
 func (r *removal) init() { r.done = make(chan struct{}) }
 
-func (r *removal) happened() bool {
-	select {
-	case <-r.done:
-		return true
-	default:
-		return false
-	}
-}
+func (r *removal) happened() bool { return retry.Closed(r.done) }
 
 // Removed is closed when this member learns of its removal. It asks the leader once the heartbeats stop. From then on
 // it requests no votes. Joining again takes an empty folder, or at least a restart.

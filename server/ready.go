@@ -110,14 +110,7 @@ func (s *Server) readyAfterStart() error {
 }
 
 // hasStarted reports whether endStart has released the waiting streams.
-func (s *Server) hasStarted() bool {
-	select {
-	case <-s.started:
-		return true
-	default:
-		return false
-	}
-}
+func (s *Server) hasStarted() bool { return retry.Closed(s.started) }
 
 // endStart releases the waiting streams once this member is ready, or after startHold.
 func endStart(ctx context.Context, ready func() error, started chan<- struct{}) {

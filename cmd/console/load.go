@@ -12,6 +12,8 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (
@@ -52,14 +54,7 @@ type load struct {
 	html  template.HTML
 }
 
-func (ld *load) finished() bool {
-	select {
-	case <-ld.done:
-		return true
-	default:
-		return false
-	}
-}
+func (ld *load) finished() bool { return retry.Closed(ld.done) }
 
 // life returns how long after its end a load is repeated without any change; zero means never.
 func (ld *load) life() time.Duration {

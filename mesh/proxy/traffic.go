@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/mesh/hostnames"
 	"countersign.io/countersign/mesh/intention"
@@ -27,7 +28,7 @@ const (
 
 // traffic holds the counts that were not taken yet.
 type traffic struct {
-	wake chan struct{}
+	wake retry.Signal
 
 	mu     sync.Mutex
 	counts map[flowMinute]*identity.Traffic
@@ -118,10 +119,7 @@ func (t *traffic) addMany(f identity.Flow, client net.Addr, now time.Time, n uin
 			t.counts = map[flowMinute]*identity.Traffic{}
 		}
 		t.counts[key] = count
-		select {
-		case t.wake <- struct{}{}:
-		default:
-		}
+		t.wake.Notify()
 	}
 	count.Count += n
 	count.Last = times.Later(count.Last, now)

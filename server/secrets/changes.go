@@ -13,6 +13,7 @@ import (
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/calls/rpc"
 )
@@ -31,7 +32,7 @@ type changesStream = grpc.BidiStreamingServer[secretv1.ChangesRequest, secretv1.
 type watcher struct {
 	caller rpc.Caller
 	end    context.CancelCauseFunc
-	wake   chan struct{} // holds one element while pending may have names
+	wake   retry.Signal // holds one element while pending may have names
 	// watchers.mu guards these. pending is a subset of names, so an agent that does not read costs nothing more.
 	names, pending map[string]bool
 	waiting        map[string]*Principal // for some of the names, the follower that was refused last
@@ -53,7 +54,7 @@ func (s *Service) Changes(stream changesStream) error {
 	ctx, end := context.WithCancelCause(stream.Context())
 	defer end(nil)
 	w := &watcher{
-		caller: rpc.CallOf(ctx).Caller, end: end, wake: make(chan struct{}, 1),
+		caller: rpc.CallOf(ctx).Caller, end: end, wake: retry.NewSignal(),
 		names: map[string]bool{}, pending: map[string]bool{}, waiting: map[string]*Principal{},
 	}
 	if err := s.watchers.add(w); err != nil {
@@ -192,10 +193,7 @@ func (x *watchers) forget(w *watcher, name string) {
 func (w *watcher) notify(name string) {
 	w.pending[name] = true
 	delete(w.waiting, name) // every follower now asks again
-	select {
-	case w.wake <- struct{}{}:
-	default:
-	}
+	w.wake.Notify()
 }
 
 func (x *watchers) takePending(w *watcher) (names []string) {

@@ -136,14 +136,7 @@ func (s *Session) Start(receive, send func() error) {
 // Done is closed when the session has ended.
 func (s *Session) Done() <-chan struct{} { return s.done }
 
-func (s *Session) ended() bool {
-	select {
-	case <-s.done:
-		return true
-	default:
-		return false
-	}
-}
+func (s *Session) ended() bool { return retry.Closed(s.done) }
 
 // Lags reports whether the member is at an older revision than the agent has seen.
 func (s *Session) Lags() bool { return s.lags.Load() }

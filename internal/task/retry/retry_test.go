@@ -85,3 +85,14 @@ func TestBroadcastWakesCurrentWaiters(t *testing.T) {
 		}
 	})
 }
+
+func TestClosed(t *testing.T) {
+	c := make(chan struct{})
+	if Closed(c) || Closed(nil) {
+		t.Error("an open or nil channel counts as closed")
+	}
+	close(c)
+	if !Closed(c) {
+		t.Error("a closed channel counts as open")
+	}
+}

@@ -45,3 +45,13 @@ func (b *Broadcast) Notify() {
 		b.ch = nil
 	}
 }
+
+// Closed reports whether a channel is closed, without waiting. Nothing may ever be sent on the channel.
+func Closed(c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}

@@ -18,6 +18,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/peercred"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // An agent or a proxy is asked through an abstract Unix socket, because a pod's proxy has no folder that it can write
@@ -89,12 +90,10 @@ func (c *Collector) serve(ctx context.Context, l net.Listener, admit func(unix.U
 	for {
 		conn, err := l.Accept()
 		if err != nil { // out of descriptors, or closed
-			select {
-			case <-ctx.Done():
+			if !retry.Sleep(ctx, time.Second) {
 				return
-			case <-time.After(time.Second):
-				continue
 			}
+			continue
 		}
 		cred, err := peercred.Of(conn)
 		if err == nil {

@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/origins"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // ALPN is the protocol name of HTTP/2, and so of gRPC.
@@ -194,10 +195,7 @@ func (l *Listener) Run(ctx context.Context) error {
 			}
 			// The process is probably out of file descriptors: give open connections time to end.
 			l.cfg.Log.Error("cannot accept connections", "error", err)
-			select {
-			case <-time.After(delay):
-			case <-ctx.Done():
-			}
+			retry.Sleep(ctx, delay)
 			delay = min(2*delay, time.Second)
 			continue
 		}
@@ -482,14 +480,7 @@ func (q *queue) put(ctx context.Context, c *conn) bool {
 	return false
 }
 
-func (q *queue) closed() bool {
-	select {
-	case <-q.done:
-		return true
-	default:
-		return false
-	}
-}
+func (q *queue) closed() bool { return retry.Closed(q.done) }
 
 // Accept waits for the next connection.
 func (q *queue) Accept() (net.Conn, error) {

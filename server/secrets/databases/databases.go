@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/probe"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
@@ -117,9 +118,9 @@ type Session interface {
 // Service is safe for concurrent use.
 type Service struct {
 	cfg    Config
-	wake   chan struct{} // has the leader look at the leases
-	warned sync.Map      // the warnings about logins that are in the log already
-	marked sync.Map      // the IDs of the leases whose ending Apply has seen, until they are deleted
+	wake   retry.Signal // has the leader look at the leases
+	warned sync.Map     // the warnings about logins that are in the log already
+	marked sync.Map     // the IDs of the leases whose ending Apply has seen, until they are deleted
 
 	renewals *renewals.Tracker
 	roots    atomic.Pointer[knownRoots] // see currentRoots
@@ -142,7 +143,7 @@ func New(cfg Config) *Service {
 		}
 	}
 	s := &Service{
-		cfg: cfg, wake: make(chan struct{}, 1), creating: map[string]chan struct{}{},
+		cfg: cfg, wake: retry.NewSignal(), creating: map[string]chan struct{}{},
 		nextPhase: map[string]int{},
 	}
 	s.renewals = renewals.New(cfg.State, cfg.Now, func() []*secret.Lease { return s.unextended("") })
@@ -340,11 +341,4 @@ func failedToConnect(name string, err error) error {
 // failed marks an error of a database as one that may pass.
 func failed(name string, err error) error {
 	return fmt.Errorf("%w: database %s: %v", identity.ErrUnavailable, name, err)
-}
-
-func signal(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
 }

@@ -63,7 +63,7 @@ func (s *Service) Apply(changes []identity.Change) {
 		if c.Database == "" {
 			continue
 		}
-		signal(s.wake)
+		s.wake.Notify()
 		if c.Lease != "" && s.holderMustRead(c.Database, c.Lease) {
 			s.cfg.Secrets.Apply([]identity.Change{{Secret: secret.DatabasePrefix + c.Database}})
 		}
@@ -89,7 +89,7 @@ func (s *Service) Reconsider() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.doubts.all = true
-	signal(s.wake)
+	s.wake.Notify()
 }
 
 // PodGone ends the leases of a pod. It does not block.
@@ -98,7 +98,7 @@ func (s *Service) PodGone(cluster, uid string) {
 	defer s.mu.Unlock()
 	if s.doubts.gone != nil {
 		s.doubts.gone[podKey(cluster, uid)] = true
-		signal(s.wake)
+		s.wake.Notify()
 	}
 }
 
@@ -192,7 +192,7 @@ func (j *judge) look(ctx context.Context) (time.Duration, error) {
 			if err := j.end(ctx, l, why); err != nil {
 				return 0, fmt.Errorf("lease %s: %w", l.Key(), err)
 			}
-			signal(j.sweepers[l.Database].work) // at once, because thousands of marks may follow
+			j.sweepers[l.Database].work.Notify() // at once, because thousands of marks may follow
 		}
 	}
 	return next, nil
@@ -371,7 +371,7 @@ func (j *judge) assign(ctx context.Context, work map[string]bool) {
 			ctx, stop := context.WithCancel(ctx)
 			w := &sweeper{
 				Service: j.Service, name: name, stop: stop,
-				work: make(chan struct{}, 1), logins: make(chan struct{}, 1), swept: make(chan struct{}, 1),
+				work: retry.NewSignal(), logins: retry.NewSignal(), swept: retry.NewSignal(),
 			}
 			j.sweepers[name] = w
 			j.tasks.Go(func() { w.run(ctx) })
@@ -380,7 +380,7 @@ func (j *judge) assign(ctx context.Context, work map[string]bool) {
 			j.tasks.Go(func() { w.endOrphanedSessions(ctx) })
 			j.tasks.Go(func() { w.handOver(ctx, name, w.logins) })
 		}
-		signal(j.sweepers[name].work)
-		signal(j.sweepers[name].logins)
+		j.sweepers[name].work.Notify()
+		j.sweepers[name].logins.Notify()
 	}
 }

@@ -33,7 +33,7 @@ func (w *sweeper) recoverExtensions(ctx context.Context) {
 	})
 	if compared {
 		w.compared.Store(true)
-		signal(w.wake)
+		w.wake.Notify()
 	}
 }
 

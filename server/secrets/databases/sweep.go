@@ -36,9 +36,9 @@ const (
 type sweeper struct {
 	*Service
 	name   string
-	work   chan struct{}
-	logins chan struct{} // wakes handOver
-	swept  chan struct{} // wakes endOrphanedSessions
+	work   retry.Signal
+	logins retry.Signal // wakes handOver
+	swept  retry.Signal // wakes endOrphanedSessions
 	stop   context.CancelFunc
 
 	compared atomic.Bool // recoverExtensions has ended
@@ -142,7 +142,7 @@ func (w *sweeper) sweep(ctx context.Context) (next time.Duration, _ error) {
 		}
 	}
 	retry.Sleep(ctx, settleTime)
-	defer signal(w.swept)
+	defer w.swept.Notify()
 	return 0, w.dropAll(ctx, session, due, c.Engine)
 }
 

@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/network/peercred"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/telemetry/loglevel"
 )
 
@@ -60,12 +61,10 @@ func serveLevel(ctx context.Context, l *net.UnixListener, level *loglevel.Switch
 	for {
 		c, err := l.AcceptUnix()
 		if err != nil { // out of descriptors, or closed
-			select {
-			case <-ctx.Done():
+			if !retry.Sleep(ctx, time.Second) {
 				return
-			case <-time.After(time.Second):
-				continue
 			}
+			continue
 		}
 		stop := context.AfterFunc(ctx, func() { c.Close() })
 		_ = c.SetDeadline(time.Now().Add(levelTimeout))

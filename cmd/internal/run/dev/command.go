@@ -13,6 +13,7 @@ import (
 	"syscall"
 
 	"countersign.io/countersign/cmd/internal/run/program"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // RunCommand runs argv once workloads can get identities, and stops the member and the agent after it. It uses free
@@ -64,7 +65,7 @@ func (d *Domain) RunCommand(ctx context.Context, argv []string, log *slog.Logger
 		err = command.Run(program.Options{Env: env, Signals: signals, Stop: ended, Log: log, StopLeftovers: true})
 	}
 
-	failedFirst := isClosed(ended)
+	failedFirst := retry.Closed(ended)
 	stop()
 	<-ended
 	if failedFirst {

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/change/manifest"
 	"countersign.io/countersign/server/member"
 )
@@ -88,7 +89,7 @@ func (d *Domain) serve(ctx context.Context, server *config.Server, agent *config
 			Version: d.Version, Log: log, QuickRotation: true, Development: true, Listen: ports.take,
 			Ready: func() { close(issuing) },
 		})
-		if err != nil && restarted && !isClosed(issuing) {
+		if err != nil && restarted && !retry.Closed(issuing) {
 			return d.explainRestart(err)
 		}
 		return err
@@ -108,7 +109,7 @@ func (d *Domain) serve(ctx context.Context, server *config.Server, agent *config
 				Version: d.Version, Log: log, Listen: ports.take, Connected: func() { close(connected) },
 			})
 		}
-		if ctx.Err() != nil && !isClosed(connected) {
+		if ctx.Err() != nil && !retry.Closed(connected) {
 			return nil // to be stopped during the start is no failure
 		}
 		return err
@@ -126,15 +127,6 @@ func (d *Domain) serve(ctx context.Context, server *config.Server, agent *config
 		return nil
 	})
 	return g.Wait()
-}
-
-func isClosed(c <-chan struct{}) bool {
-	select {
-	case <-c:
-		return true
-	default:
-		return false
-	}
 }
 
 func (d *Domain) runAgent(ctx context.Context, agent *config.Agent, o runagent.Options) error {
