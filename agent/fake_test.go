@@ -41,6 +41,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/failover"
+	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/task/retry"
 )
 
@@ -227,10 +228,10 @@ func (c *cluster) serve(name, addr string, lis net.Listener, mem *bufconn.Listen
 				return nil
 			}
 			c.mu.Lock()
-			roots := trust.PoolOf(must(trust.ParseChain(c.bundle.X509)))
+			roots := certfile.PoolOf(must(trust.ParseChain(c.bundle.X509)))
 			c.mu.Unlock()
 			_, err := cs.PeerCertificates[0].Verify(x509.VerifyOptions{
-				Roots: roots, Intermediates: trust.PoolOf(cs.PeerCertificates[1:]),
+				Roots: roots, Intermediates: certfile.PoolOf(cs.PeerCertificates[1:]),
 				KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}, CurrentTime: time.Now().Add(c.ca.Skew),
 			})
 			return err
@@ -319,7 +320,7 @@ func (m *member) Attest(stream grpc.BidiStreamingServer[nodev1.AttestRequest, no
 		if req, err = stream.Recv(); err != nil {
 			return err
 		}
-		_, print, err := node.VerifyX509Pop(b.GetX509Pop().Chain, trust.PoolOf([]*x509.Certificate{m.c.ca.Root}),
+		_, print, err := node.VerifyX509Pop(b.GetX509Pop().Chain, certfile.PoolOf([]*x509.Certificate{m.c.ca.Root}),
 			challenge,
 			b.PublicKey, req.GetProof(), time.Now())
 		if err != nil {

@@ -14,6 +14,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/certfile"
 )
 
 // CheckUpstreamSigner predicts whether SVIDs would verify below an authority that signer has signed, and returns the
@@ -62,8 +63,9 @@ func CheckUpstreamSigner(td spiffeid.TrustDomain, signer *x509.Certificate, chai
 	var chains [][]*x509.Certificate
 	for _, usage := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
 		chains, err = below[len(below)-1].Verify(x509.VerifyOptions{
-			Roots: certPool(anchors), Intermediates: certPool(slices.Concat(between, below)), CurrentTime: now,
-			KeyUsages: []x509.ExtKeyUsage{usage},
+			Roots: certfile.PoolOf(anchors), Intermediates: certfile.PoolOf(slices.Concat(between, below)),
+			CurrentTime: now,
+			KeyUsages:   []x509.ExtKeyUsage{usage},
 		})
 		if err != nil {
 			err = explainChainError(td, "the signing certificate does not lead to the upstream CA's roots", err)

@@ -19,6 +19,7 @@ import (
 
 	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/times"
 )
 
@@ -307,7 +308,7 @@ func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Aut
 		return err
 	}
 	chains, err := u.cert.Verify(x509.VerifyOptions{
-		Roots: certPool(roots), Intermediates: certPool(chain), CurrentTime: now,
+		Roots: certfile.PoolOf(roots), Intermediates: certfile.PoolOf(chain), CurrentTime: now,
 		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 	})
 	if err != nil {
@@ -344,14 +345,6 @@ func checkBelowRoot(c *x509.Certificate, what string) error {
 		return fmt.Errorf("%w: %s: %w", identity.ErrInvalid, what, err)
 	}
 	return checkStrength(c, what)
-}
-
-func certPool(certs []*x509.Certificate) *x509.CertPool {
-	pool := x509.NewCertPool()
-	for _, c := range certs {
-		pool.AddCert(c)
-	}
-	return pool
 }
 
 // bestChain chooses the shortest chain, because every SVID carries it. Among equals, it chooses the last to expire.

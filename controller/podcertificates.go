@@ -3,7 +3,6 @@ package controller
 import (
 	"context"
 	"crypto/x509"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"strings"
@@ -27,6 +26,7 @@ import (
 	"sigs.k8s.io/controller-runtime/pkg/client/apiutil"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/certfile"
 )
 
 // PodCertificateSigner issues the certificates that kubelets request for pods.
@@ -226,13 +226,9 @@ func (s *requestSpec) request(cluster string, o client.Object) *identity.PodCert
 
 // issuedStatus has the kubelet renew at half-life, as an agent does.
 func issuedStatus(svid identity.X509SVID) certsv1.PodCertificateRequestStatus {
-	var chain []byte
-	for _, der := range svid.Chain {
-		chain = append(chain, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})...)
-	}
 	return certsv1.PodCertificateRequestStatus{
 		Conditions:       finalCondition(certsv1.PodCertificateRequestConditionTypeIssued, "Issued", svid.ID.String()),
-		CertificateChain: string(chain),
+		CertificateChain: string(certfile.PEM(svid.Chain)),
 		NotBefore:        &metav1.Time{Time: svid.NotBefore},
 		BeginRefreshAt:   &metav1.Time{Time: svid.NotBefore.Add(svid.NotAfter.Sub(svid.NotBefore) / 2)},
 		NotAfter:         &metav1.Time{Time: svid.NotAfter},

@@ -19,6 +19,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/certfile"
 )
 
 // Limits of an x509pop exchange.
@@ -259,10 +260,7 @@ func VerifyX509PopChain(chain [][]byte, roots *x509.CertPool, now time.Time) (*x
 		return nil, fmt.Errorf("%w: the x509pop certificate of %q is a workload's SVID. Use a certificate from the "+
 			"nodes' CA", identity.ErrUnauthenticated, leaf.Subject.CommonName)
 	}
-	pool := x509.NewCertPool()
-	for _, c := range certs[1:] {
-		pool.AddCert(c)
-	}
+	pool := certfile.PoolOf(certs[1:])
 	if _, err := leaf.Verify(x509.VerifyOptions{
 		Roots: roots, Intermediates: pool, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 	}); err != nil {

@@ -16,6 +16,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/workloadapi"
@@ -243,13 +244,13 @@ func (k *keeper) publish(u *identity.Update, jwts []identity.JWTSVID) error {
 	defer clear(key)
 	list := []files.File{
 		{Name: names.Key, Data: key, Mode: mode, UID: uid, GID: gid},
-		{Name: names.Cert, Data: certificates(svid.Chain), Mode: 0o644, UID: uid, GID: gid},
-		{Name: names.Bundle, Data: certificates(bundle.X509), Mode: 0o644, UID: uid, GID: gid},
+		{Name: names.Cert, Data: certfile.PEM(svid.Chain), Mode: 0o644, UID: uid, GID: gid},
+		{Name: names.Bundle, Data: certfile.PEM(bundle.X509), Mode: 0o644, UID: uid, GID: gid},
 	}
 	for td, b := range u.Bundles { // one file per federated trust domain: bundles are never merged
 		if td != svid.ID.TrustDomain() && len(b.X509) > 0 {
 			list = append(list, files.File{
-				Name: federatedPrefix + td.Name() + ".pem", Data: certificates(b.X509), Mode: 0o644, UID: uid, GID: gid,
+				Name: federatedPrefix + td.Name() + ".pem", Data: certfile.PEM(b.X509), Mode: 0o644, UID: uid, GID: gid,
 			})
 		}
 	}
@@ -263,12 +264,4 @@ func (k *keeper) publish(u *identity.Update, jwts []identity.JWTSVID) error {
 	slices.SortFunc(list, func(a, b files.File) int { return strings.Compare(a.Name, b.Name) })
 	_, err := k.dir.Sync(list)
 	return err
-}
-
-func certificates(ders [][]byte) []byte {
-	var out []byte
-	for _, der := range ders {
-		out = append(out, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})...)
-	}
-	return out
 }

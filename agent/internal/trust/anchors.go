@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/selfsigned"
+	"countersign.io/countersign/internal/parse/certfile"
 )
 
 // Anchors holds the trust anchors for verifying a member. The pin counts only at first contact. Later only the newest
@@ -78,7 +79,8 @@ func (c Anchors) verify(certs []*x509.Certificate, now time.Time) (spiffeid.ID, 
 		certs, c.Compromised = shown, nil
 	}
 	opts := x509.VerifyOptions{
-		Intermediates: PoolOf(certs[1:]), CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+		Intermediates: certfile.PoolOf(certs[1:]), CurrentTime: now,
+		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 	}
 	why := errors.New("the agent has no CA pin or trust bundle to verify the server's certificate")
 	if c.Bundles != nil {
@@ -153,8 +155,8 @@ func (t *Bundles) leadsTo(certs []*x509.Certificate, now time.Time) bool {
 	}
 	for _, a := range authorities {
 		opts := x509.VerifyOptions{
-			Roots:         PoolOf(node.PinnedRoots(certs[1:], node.Pin(a.RawSubjectPublicKeyInfo), now)),
-			Intermediates: PoolOf(certs[1:]), CurrentTime: now,
+			Roots:         certfile.PoolOf(node.PinnedRoots(certs[1:], node.Pin(a.RawSubjectPublicKeyInfo), now)),
+			Intermediates: certfile.PoolOf(certs[1:]), CurrentTime: now,
 			KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 		}
 		if _, err := certs[0].Verify(opts); err == nil {
@@ -184,13 +186,13 @@ func publishedRoots(read func() ([][]byte, error)) (*x509.CertPool, error) {
 				identity.ErrInvalid, c.Subject)
 		}
 	}
-	return PoolOf(certs), nil
+	return certfile.PoolOf(certs), nil
 }
 
 // PinnedRoots returns the CA certificates among those presented that the pin vouches for: see node.PinnedRoots.
 func PinnedRoots(certs []*x509.Certificate, pin string, now time.Time) (*x509.CertPool, error) {
 	if trusted := node.PinnedRoots(certs, pin, now); len(trusted) > 0 {
-		return PoolOf(trusted), nil
+		return certfile.PoolOf(trusted), nil
 	}
 	return nil, fmt.Errorf("none of the server's CA certificates matches the CA pin %s. The server or the pin is "+
 		"wrong, or that CA was retired. Set ca_pin to the pin that \"countersign bundle show\" prints, or use a new "+

@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/times"
 )
 
@@ -130,7 +131,7 @@ func (t *Bundles) issuer(chain [][]byte, now time.Time) (verifiedIssuer, error) 
 		return none, fmt.Errorf("%w: %v", fault.ErrBadResponse, err)
 	}
 	path, err := certs[0].Verify(x509.VerifyOptions{
-		Roots: t.roots, Intermediates: PoolOf(certs[1:]), CurrentTime: now,
+		Roots: t.roots, Intermediates: certfile.PoolOf(certs[1:]), CurrentTime: now,
 		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 	})
 	if err != nil || !certs[0].IsCA {
@@ -138,7 +139,8 @@ func (t *Bundles) issuer(chain [][]byte, now time.Time) (verifiedIssuer, error) 
 			fault.ErrBadResponse, t.Domain, err)
 	}
 	v := verifiedIssuer{
-		pool: PoolOf(certs[:1]), authority: hex.EncodeToString(certs[0].AuthorityKeyId), notAfter: certs[0].NotAfter,
+		pool: certfile.PoolOf(certs[:1]), authority: hex.EncodeToString(certs[0].AuthorityKeyId),
+		notAfter: certs[0].NotAfter,
 	}
 	for _, c := range path[0] {
 		v.notAfter = times.Earlier(v.notAfter, c.NotAfter)
@@ -161,13 +163,4 @@ func ParseChain(chain [][]byte) ([]*x509.Certificate, error) {
 		out[i] = c
 	}
 	return out, nil
-}
-
-// PoolOf returns a pool of the certificates.
-func PoolOf(certs []*x509.Certificate) *x509.CertPool {
-	p := x509.NewCertPool()
-	for _, c := range certs {
-		p.AddCert(c)
-	}
-	return p
 }

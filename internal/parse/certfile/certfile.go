@@ -195,3 +195,20 @@ func Pool(raw []byte) (*x509.CertPool, error) {
 	}
 	return nil, cmp.Or(err, whyNone(nil, nil))
 }
+
+// PoolOf returns a pool of the certificates.
+func PoolOf(certs []*x509.Certificate) *x509.CertPool {
+	pool := x509.NewCertPool()
+	for _, c := range certs {
+		pool.AddCert(c)
+	}
+	return pool
+}
+
+// PEM encodes certificates that are in DER.
+func PEM(certs [][]byte) (text []byte) {
+	for _, der := range certs {
+		text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})...)
+	}
+	return text
+}

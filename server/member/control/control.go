@@ -4,12 +4,9 @@ package control
 import (
 	"cmp"
 	"context"
-	"encoding/pem"
-	"fmt"
 	"log/slog"
 	"maps"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -21,6 +18,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/checks/kubesettings"
@@ -176,15 +174,9 @@ func (c Config) bundleData(b *identity.Bundle) (map[string]string, error) {
 
 // BundleData is what the ConfigMap holds of a bundle.
 func BundleData(b *identity.Bundle) (map[string]string, error) {
-	var roots strings.Builder
-	for _, der := range b.X509 {
-		if err := pem.Encode(&roots, &pem.Block{Type: "CERTIFICATE", Bytes: der}); err != nil {
-			return nil, fmt.Errorf("encoding the bundle: %w", err)
-		}
-	}
 	doc, err := workloadapi.MarshalBundle(b)
 	if err != nil {
 		return nil, err
 	}
-	return map[string]string{kube.BundlePEM: roots.String(), kube.BundleJSON: string(doc)}, nil
+	return map[string]string{kube.BundlePEM: string(certfile.PEM(b.X509)), kube.BundleJSON: string(doc)}, nil
 }

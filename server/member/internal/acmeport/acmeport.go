@@ -13,7 +13,6 @@ import (
 	"context"
 	"crypto"
 	"crypto/x509"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"io"
@@ -33,6 +32,7 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/server/calls/authn"
 	"countersign.io/countersign/server/identities/issuance"
 )
@@ -223,9 +223,7 @@ func (p *Port) directory(w http.ResponseWriter, r *http.Request) {
 func (p *Port) roots(w http.ResponseWriter) {
 	w.Header().Set("Content-Type", "application/x-pem-file")
 	w.Header().Set("Cache-Control", "no-cache")
-	for _, der := range p.cfg.Bundle().X509 {
-		_ = pem.Encode(w, &pem.Block{Type: "CERTIFICATE", Bytes: der}) // the client has gone
-	}
+	_, _ = w.Write(certfile.PEM(p.cfg.Bundle().X509)) // the client has gone
 }
 
 // Stats counts what this member's port has done since it started.
