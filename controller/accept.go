@@ -150,7 +150,7 @@ func tombstone(stored *identity.Entry, want []*adminv1.Entry) *adminv1.Entry {
 		return nil
 	}
 
-	selectors := selectorTexts(identity.SortSelectors(append(podSelectors(stored), identity.Withdrawn)))
+	selectors := api.SelectorsToWire(identity.SortSelectors(append(podSelectors(stored), identity.Withdrawn)))
 	return &adminv1.Entry{
 		Id: stored.ID, SpiffeId: stored.SPIFFEID, Selectors: selectors, ManagedBy: stored.ManagedBy,
 		KeepDefault: stored.KeepDefault,

@@ -230,7 +230,7 @@ func (r *identities) entriesOf(ctx context.Context, w *v1alpha1.WorkloadIdentity
 	commonName, addresses, _ := r.subjectOf(w) // put reports what is left out
 	for _, set := range sets {
 		e := &adminv1.Entry{
-			Selectors: selectorTexts(set), SpiffeId: w.Spec.SPIFFEIDTemplate, DnsNames: w.Spec.DNSNames,
+			Selectors: api.SelectorsToWire(set), SpiffeId: w.Spec.SPIFFEIDTemplate, DnsNames: w.Spec.DNSNames,
 			Hint:          w.Spec.Hint,
 			FederatesWith: w.Spec.FederatesWith, ManagedBy: r.owner(w.Name),
 			KeepDefault: strings.ToLower(w.Spec.KeepDefaultID),
@@ -408,7 +408,7 @@ func pairEntries(have []*identity.Entry, want []*adminv1.Entry) (writes []*admin
 				continue
 			}
 			i := slices.IndexFunc(have, func(h *identity.Entry) bool {
-				return fits(selectorTexts(podSelectors(h)), e.Selectors)
+				return fits(api.SelectorsToWire(podSelectors(h)), e.Selectors)
 			})
 			if i < 0 {
 				continue

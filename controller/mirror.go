@@ -289,7 +289,7 @@ func (m *mirror) has(e *adminv1.Entry) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, have := range m.byID {
-		if have.SPIFFEID == e.SpiffeId && slices.Equal(selectorTexts(have.Selectors), e.Selectors) {
+		if have.SPIFFEID == e.SpiffeId && slices.Equal(api.SelectorsToWire(have.Selectors), e.Selectors) {
 			return true
 		}
 	}

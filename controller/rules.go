@@ -8,6 +8,7 @@ import (
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 )
 
@@ -234,18 +235,10 @@ func selectorSets(cluster string, all []term) ([][]identity.Selector, error) {
 		sets = next
 	}
 	for _, s := range sets {
-		if _, err := identity.ParseSelectors(selectorTexts(s)); err != nil {
+		if _, err := identity.ParseSelectors(api.SelectorsToWire(s)); err != nil {
 			return nil, err
 		}
 		identity.SortSelectors(s)
 	}
 	return sets, nil
-}
-
-func selectorTexts(in []identity.Selector) []string {
-	out := make([]string, len(in))
-	for i, s := range in {
-		out[i] = string(s)
-	}
-	return out
 }

@@ -103,7 +103,7 @@ func (r *spireResources) hasDeniedIDs(ctx context.Context, s *spiffeID, namespac
 	r.denied.Store(ids, true) // before asking, so that a change meanwhile clears the answer
 
 	selectors := identity.SortSelectors(append(p.selectorsOfPod(namespace, "new"), identity.Withdrawn))
-	res, err := r.cfg.Preview.CreateEntry(ctx, &adminv1.Entry{SpiffeId: ids, Selectors: selectorTexts(selectors)})
+	res, err := r.cfg.Preview.CreateEntry(ctx, &adminv1.Entry{SpiffeId: ids, Selectors: api.SelectorsToWire(selectors)})
 	if err = api.FromStatus(err); errors.Is(err, identity.ErrUnavailable) {
 		r.denied.Delete(ids)
 		return false, fmt.Errorf("checking for denies: %w", err)

@@ -13,6 +13,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/proto/spiffe/workload"
 	"google.golang.org/grpc/codes"
 
+	"countersign.io/countersign/api/bundledoc"
 	"countersign.io/countersign/identity"
 )
 
@@ -47,7 +48,7 @@ func TestConformance12X509KeysInABundle(t *testing.T) {
 	d := newDomain("example.org")
 	b := d.bundle()
 	b.X509 = append(b.X509, newDomain("example.org").ca.Raw)
-	data, err := MarshalBundle(b)
+	data, err := bundledoc.Marshal(b)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -66,7 +67,7 @@ func TestConformance12X509KeysInABundle(t *testing.T) {
 		t.Errorf("%d X.509 keys; go-spiffe reads %v, %v", n, parsed, err)
 	}
 	b.X509[1] = []byte("no certificate")
-	if _, err := MarshalBundle(b); err == nil {
+	if _, err := bundledoc.Marshal(b); err == nil {
 		t.Error("an authority that is no certificate was published")
 	}
 }
@@ -170,7 +171,7 @@ func TestConformance19Keys(t *testing.T) {
 		}
 		wantCode(t, validate(), codes.InvalidArgument)
 	}
-	data, err := MarshalBundle(&identity.Bundle{TrustDomain: f.d.td})
+	data, err := bundledoc.Marshal(&identity.Bundle{TrustDomain: f.d.td})
 	if err != nil || string(data) != `{"keys":[]}` {
 		t.Errorf("an empty bundle: %s, %v", data, err)
 	}

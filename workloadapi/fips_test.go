@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"testing"
 
+	"countersign.io/countersign/api/bundledoc"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/fips/fipstest"
 )
@@ -17,7 +18,8 @@ func TestFIPS(t *testing.T) {
 	if err := json.Unmarshal([]byte(fipstest.Key(t, "")), &key); err != nil {
 		t.Fatal(err)
 	}
-	if out, err := MarshalBundle(&identity.Bundle{X509: key.X5c}); err != nil || !bytes.Contains(out, []byte("x5c")) {
+	out, err := bundledoc.Marshal(&identity.Bundle{X509: key.X5c})
+	if err != nil || !bytes.Contains(out, []byte("x5c")) {
 		t.Errorf("%s, %v", out, err)
 	}
 }

@@ -29,12 +29,12 @@ func newHTTPMatch(r *rule, m identity.HTTPMatch) httpMatch {
 	if m.Path != "" && !plain && r.Action == identity.Allow {
 		path = "\x00" // fail closed: this allow matches no path, while such a deny matches all
 	}
-	return httpMatch{rule: r, method: m.Method, headers: m.Headers, path: path, folded: foldPath(path), prefix: prefix}
+	return httpMatch{rule: r, method: m.Method, headers: m.Headers, path: path, folded: FoldPath(path), prefix: prefix}
 }
 
-// foldPath removes the differences that many routers ignore: case, a final slash, spaces around a segment and dots at
-// its end. It does not allocate for a path that has none of them.
-func foldPath(path string) string {
+// FoldPath removes the differences that many routers ignore: case, a final slash, spaces around a segment and dots at
+// its end. A deny compares decoded paths in this form. It does not allocate for a path that has none of them.
+func FoldPath(path string) string {
 	path = strings.Map(func(r rune) rune { return unicode.ToLower(unicode.ToUpper(r)) }, path)
 	folded := make([]byte, 0, 256)
 	for segment := range strings.SplitSeq(path, "/") {
@@ -48,9 +48,6 @@ func foldPath(path string) string {
 	}
 	return string(folded)
 }
-
-// FoldPath returns a decoded path in the form in which a deny compares it.
-func FoldPath(path string) string { return foldPath(path) }
 
 func (m *httpMatch) matches(r *Request) bool {
 	if m.rule.Action == identity.Allow {

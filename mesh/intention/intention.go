@@ -25,7 +25,7 @@ type Request struct {
 	rawPath      string
 	path         string // decoded; empty if it is ambiguous
 	lead         string // of an ambiguous path: see leadOf
-	folded       string // of path or lead: see foldPath
+	folded       string // of path or lead: see FoldPath
 
 	// Set by Normalize.
 	refusal   string
@@ -40,14 +40,14 @@ func NewRequest(method, rawPath, host string, header map[string][]string) Reques
 	path, plain := identity.DecodeRequestPath(rawPath)
 	if !plain {
 		lead := leadOf(rawPath)
-		return Request{method: method, host: host, header: header, rawPath: rawPath, lead: lead, folded: foldPath(lead)}
+		return Request{method: method, host: host, header: header, rawPath: rawPath, lead: lead, folded: FoldPath(lead)}
 	}
 	// A deny of /admin must match /admin%3Fx. No rule's path has these characters, so the cut loses no match.
 	short := path
 	if end := strings.IndexAny(path, ";?#"); end >= 0 {
 		short = path[:end]
 	}
-	return Request{method: method, host: host, header: header, rawPath: rawPath, path: path, folded: foldPath(short)}
+	return Request{method: method, host: host, header: header, rawPath: rawPath, path: path, folded: FoldPath(short)}
 }
 
 // Method returns the method of the request line.

@@ -3,9 +3,7 @@
 package access
 
 import (
-	"context"
 	"sync/atomic"
-	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
@@ -20,18 +18,12 @@ import (
 type Config struct {
 	peers.Self
 	State   State
-	Cluster Cluster
+	Cluster authn.Cluster
 	// AdminRoles names the admins of this member's configuration, in addition to those that entries make.
 	AdminRoles map[spiffeid.ID]identity.AdminRole
 	Pods       authn.PodWatch
 	// LooseForProvider must say why an entry matches a whole tenant of its identity provider, or return "".
 	LooseForProvider func(*identity.Entry) string
-}
-
-// Cluster is the part of the consensus layer that this package uses. peers.View implements it.
-type Cluster interface {
-	ReadBarrier(ctx context.Context) error
-	Staleness() time.Duration
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.

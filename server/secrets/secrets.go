@@ -125,8 +125,7 @@ type State interface {
 type writer interface {
 	PutSecret(ctx context.Context, p secret.Put) (secret.Written, error)
 	DestroySecret(ctx context.Context, name string, version uint64, ifLastID string) ([]secret.Version, error)
-	SetSecretPolicy(ctx context.Context, p secret.Policy, mayGuard bool) (secret.Policy, error)
-	DeleteSecretPolicy(ctx context.Context, prefix string, id identity.Pattern, mayGuard bool) (secret.Policy, error)
+	write.PolicyStore
 }
 
 // Cluster reaches the leader and the other members. peers.View implements it.

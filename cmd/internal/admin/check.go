@@ -74,7 +74,7 @@ installed, the command never falls back to "countersign dev", so it fails while 
 				if err := r.ExamineLocal(file, len(a.target.Remote()) > 0); err != nil {
 					return err
 				}
-				stop := working(cmd.ErrOrStderr(), "checking")
+				stop := cli.Working(cmd.ErrOrStderr(), "checking")
 				asked = a.connect(cmd, func(ctx context.Context, c *grpc.ClientConn) error {
 					return r.AskMember(ctx, c)
 				})

@@ -8,7 +8,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/server/member/backups"
 )
 
@@ -94,5 +93,3 @@ func (r *progressReader) Read(b []byte) (int, error) {
 	r.p.at(r.n, r.all)
 	return n, err
 }
-
-func working(w io.Writer, what string) (stop func()) { return cli.Working(w, what) }

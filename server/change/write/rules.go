@@ -16,7 +16,7 @@ import (
 
 // This file has the kinds that need no service of their own. Each other kind is in the package of its handlers.
 
-// RuleStore stores intentions.
+// RuleStore stores intentions. It must validate and normalize them.
 type RuleStore interface {
 	CreateIntention(ctx context.Context, now time.Time, r identity.Intention) (identity.Intention, error)
 	UpdateIntention(ctx context.Context, now time.Time, r identity.Intention,

@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
-	"k8s.io/apimachinery/pkg/labels"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/bundledoc"
 	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/config"
@@ -21,9 +21,7 @@ import (
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/checks/kubesettings"
 	"countersign.io/countersign/store"
-	"countersign.io/countersign/workloadapi"
 )
 
 // The pauses of a controller that could not start: the API server may be away for long.
@@ -145,11 +143,6 @@ func (c Config) supervise(ctx context.Context, work string, run func(context.Con
 	})
 }
 
-// ParseNamespaces parses a selector of namespaces. It returns nil if none are chosen.
-func ParseNamespaces(selector string) (labels.Selector, error) {
-	return kubesettings.Namespaces(selector)
-}
-
 // bundleData adds the revoked authorities that the bundle does not show, for agents that have not met a member yet.
 //
 // Agents and new members verify members by the usual keys, so SPIRE's roots go under keys of their own. Those stay
@@ -174,7 +167,7 @@ func (c Config) bundleData(b *identity.Bundle) (map[string]string, error) {
 
 // BundleData is what the ConfigMap holds of a bundle.
 func BundleData(b *identity.Bundle) (map[string]string, error) {
-	doc, err := workloadapi.MarshalBundle(b)
+	doc, err := bundledoc.Marshal(b)
 	if err != nil {
 		return nil, err
 	}

@@ -13,6 +13,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/server/checks/kubesettings"
 )
 
 // someState has three entries, on pages of two.
@@ -88,7 +89,7 @@ func TestFailingTask(t *testing.T) {
 				}
 				stop()
 			}
-			_, err := ParseNamespaces(c.Kubernetes.Bundle.Namespaces)
+			_, err := kubesettings.Namespaces(c.Kubernetes.Bundle.Namespaces)
 			return err
 		})
 }

@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/controller"
 	"countersign.io/countersign/deploy"
+	"countersign.io/countersign/server/checks/kubesettings"
 )
 
 type (
@@ -59,7 +60,7 @@ func (c Config) publishBundleElsewhere(ctx context.Context, report func(string, 
 		Current: c.State.Bundle, Data: c.bundleData, Roots: kube.BundlePEM, ConfigMap: k.Bundle.ConfigMap,
 		Namespace: k.Namespace, OthersOnly: true,
 	}
-	if cfg.Bundle.Namespaces, err = ParseNamespaces(k.Bundle.Namespaces); err != nil {
+	if cfg.Bundle.Namespaces, err = kubesettings.Namespaces(k.Bundle.Namespaces); err != nil {
 		return err
 	}
 	return controller.Run(ctx, cfg)

@@ -61,15 +61,7 @@ type Config struct {
 // State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
 	state.Reader
-	Writes
-}
-
-// Writes must validate and normalize the rule.
-type Writes interface {
-	CreateIntention(ctx context.Context, now time.Time, r identity.Intention) (identity.Intention, error)
-	UpdateIntention(ctx context.Context, now time.Time, r identity.Intention,
-		ifRevision uint64) (identity.Intention, error)
-	DeleteIntention(ctx context.Context, id string) (identity.Intention, error)
+	write.RuleStore
 }
 
 // Service serves the Intentions API for admins and the Rules API for members.

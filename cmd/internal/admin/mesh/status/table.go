@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/cmd/internal/auditwords"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
@@ -157,7 +158,7 @@ func (p *page) calls(title string, calls []*Call, column string, result func(*Ca
 		if c.Settled != "" {
 			text += "; " + settledText(c.Settled)
 		}
-		p.row(2, c.From, strings.TrimSpace(c.To+" "+c.HTTP), portText(c.Port), countText(c),
+		p.row(2, c.From, strings.TrimSpace(c.To+" "+c.HTTP), words.TrafficPort(c.Port), countText(c),
 			prose.Ago(c.Last, p.now), cmp.Or(text, "-"))
 	}
 	p.more(len(calls))
@@ -322,13 +323,6 @@ func (p *page) obstacles(list []Obstacle) {
 		}
 	}
 	p.more(len(list))
-}
-
-func portText(port uint16) string {
-	if port == 0 {
-		return identity.Folded
-	}
-	return fmt.Sprint(port)
 }
 
 func portsText(ports []uint32) string {

@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/intention"
@@ -96,7 +97,7 @@ func (x *index) plainDoubts(n *Namespace) []string {
 		case x.now.Sub(c.opened) < recordDelay:
 			recent = append(recent, c.From)
 		case x.mayGoAround(n, c):
-			unproven = append(unproven, fmt.Sprintf("%s (to %s, port %s)", c.From, c.To, portText(c.Port)))
+			unproven = append(unproven, fmt.Sprintf("%s (to %s, port %s)", c.From, c.To, words.TrafficPort(c.Port)))
 		}
 	}
 	return slices.Concat(about(recent, doubtOfRecentPlaintext), about(unproven, doubtOfRoute))

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/hostnames"
@@ -45,7 +46,7 @@ func (f missingIntention) obstacle() Obstacle {
 
 func (f plainCaller) obstacle() Obstacle {
 	const openPort = "add the port to the destination's annotation " + mesh.AnnotationPermissive
-	o := Obstacle{What: fmt.Sprintf("%s calls %s on port %s in plaintext", f.From, f.To, portText(f.Port))}
+	o := Obstacle{What: fmt.Sprintf("%s calls %s on port %s in plaintext", f.From, f.To, words.TrafficPort(f.Port))}
 	switch f.cause {
 	case callerHidden:
 		o.Do = "the caller's namespace was deleted or is outside your scope. If the namespace exists, " +
@@ -74,7 +75,7 @@ func (f plainCaller) obstacle() Obstacle {
 
 func (f plainPort) obstacle() Obstacle {
 	o := Obstacle{
-		What: fmt.Sprintf("port %s of %s is called in plaintext from %s", portText(uint16(f.port)), f.to,
+		What: fmt.Sprintf("port %s of %s is called in plaintext from %s", words.TrafficPort(uint16(f.port)), f.to,
 			few(f.callers)),
 		Do: "if anyone may call the port, keep it permissive by ",
 	}
@@ -147,7 +148,9 @@ func (f *unlistedCalls) obstacle() Obstacle {
 }
 
 func (f blockedCall) obstacle() Obstacle {
-	o := Obstacle{What: fmt.Sprintf("%s calls %s on port %s, outside the mesh", f.From, f.To, portText(f.Port))}
+	o := Obstacle{
+		What: fmt.Sprintf("%s calls %s on port %s, outside the mesh", f.From, f.To, words.TrafficPort(f.Port)),
+	}
 	name, isHost := hostnames.FromPeer(f.To)
 	switch f.cause {
 	case deniedByIntention:
