@@ -208,9 +208,7 @@ func (a *Agent) stillAccepts(answer jwtAnswer, now time.Time) bool {
 
 // keyIDOf returns the key ID in the header of a verified token. If that fails, it returns an ID that no bundle has.
 func keyIDOf(token string) string {
-	parsed, err := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{
-		jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512,
-	})
+	parsed, err := jose.ParseSignedCompact(token, identity.JWTAlgorithms[jose.SignatureAlgorithm]())
 	if err != nil {
 		return ""
 	}

@@ -61,6 +61,17 @@ func UsesPostQuantum(c *x509.Certificate) bool {
 		slices.Contains([]x509.SignatureAlgorithm{x509.MLDSA44, x509.MLDSA65, x509.MLDSA87}, c.SignatureAlgorithm)
 }
 
+// IsPostQuantum reports whether a key of a bundle is ML-DSA. der is a public key (PKIX), or a root certificate.
+func IsPostQuantum(der []byte) bool {
+	if len(der) < mldsa.MLDSA44PublicKeySize { // most keys need no parsing
+		return false
+	}
+	if root, err := x509.ParseCertificate(der); err == nil {
+		return root.PublicKeyAlgorithm == x509.MLDSA
+	}
+	return AlgorithmOfPKIX(der).PostQuantum()
+}
+
 // JWT returns the alg of the tokens that a JWT authority of this algorithm signs, or "" if there can be no such
 // authority.
 func (a Algorithm) JWT() string {
@@ -99,6 +110,37 @@ func (a Algorithm) GenerateKey() (crypto.Signer, error) {
 
 // AuthorityAlgorithms returns the algorithms that an admin can choose for an authority. The first is the default.
 func AuthorityAlgorithms() []Algorithm { return []Algorithm{P256, P384, MLDSA65} }
+
+// WorkloadAlgorithms returns the values of an agent's key_type. The first is the default.
+func WorkloadAlgorithms() []string {
+	return []string{string(P256), string(P384), string(Ed25519), string(RSA2048), string(MLDSA65)}
+}
+
+// JWTAlgorithms returns the algorithms that a JWT-SVID may have (JWT-SVID, section 2.1), as the type of a JOSE library.
+func JWTAlgorithms[T ~string]() []T {
+	return []T{
+		"RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512",
+		"ML-DSA-44", "ML-DSA-65", "ML-DSA-87",
+	}
+}
+
+// CheckJWTKey accepts a public key that can verify a JWT-SVID.
+func CheckJWTKey(pub crypto.PublicKey) error {
+	switch pub := pub.(type) {
+	case *ecdsa.PublicKey:
+		if bits := pub.Params().BitSize; bits < 256 {
+			return fmt.Errorf("the elliptic curve is too small (%d bits, the minimum is 256)", bits)
+		}
+	case *rsa.PublicKey:
+		if bits := pub.N.BitLen(); bits < 2048 {
+			return fmt.Errorf("the RSA key is too small (%d bits, the minimum is 2048)", bits)
+		}
+	case *mldsa.PublicKey:
+	default:
+		return fmt.Errorf("key type %T is not supported for JWT-SVIDs", pub)
+	}
+	return nil
+}
 
 // UsableAlgorithms returns those of AuthorityAlgorithms that this program can use, as members, agents and proxies
 // report them before a change of the algorithm.

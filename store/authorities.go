@@ -2,8 +2,6 @@ package store
 
 import (
 	"context"
-	"crypto/ecdsa"
-	"crypto/rsa"
 	"crypto/x509"
 	"errors"
 	"fmt"
@@ -24,8 +22,6 @@ const (
 	maxUpstreamKeys = maxForeign * maxForeignKeys
 	maxKeyIDBytes   = 256
 	maxPublicKey    = 4096 // bytes, PKIX
-	minRSABits      = 2048
-	minECBits       = 256
 	maxSourceBytes  = 2048
 )
 
@@ -127,20 +123,7 @@ func checkPublicKey(der []byte) error {
 	if err != nil {
 		return err
 	}
-	switch k := pub.(type) {
-	case *ecdsa.PublicKey:
-		if k.Curve.Params().BitSize >= minECBits {
-			return nil
-		}
-		return fmt.Errorf("the elliptic curve is too small (%d bits, the minimum is %d)",
-			k.Curve.Params().BitSize, minECBits)
-	case *rsa.PublicKey:
-		if k.N.BitLen() >= minRSABits {
-			return nil
-		}
-		return fmt.Errorf("the RSA key is too small (%d bits, the minimum is %d)", k.N.BitLen(), minRSABits)
-	}
-	return fmt.Errorf("key type %T is not supported for JWT-SVIDs", pub)
+	return identity.CheckJWTKey(pub)
 }
 
 // CreateAuthority stores an authority, its key already sealed, and returns the one to use: the active one of that

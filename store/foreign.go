@@ -85,6 +85,9 @@ func (a *applier) putForeign(f *identity.Foreign) (any, error) {
 const upstreamHistory = "storing the cross-certificates or revoked keys of an upstream cluster"
 
 func levelOfForeign(f *identity.Foreign) uint32 {
+	if slices.ContainsFunc(f.JWT, func(k identity.JWTKey) bool { return identity.IsPostQuantum(k.PublicKey) }) {
+		return level11
+	}
 	if len(f.RoutineKeys) > 0 {
 		return level9
 	}
@@ -214,7 +217,11 @@ func (w *Writer) PutForeign(ctx context.Context, f identity.Foreign) error {
 	if err := w.checkForeign(&f); err != nil {
 		return err
 	}
-	if err := w.needLevel(levelOfForeign(&f), upstreamHistory); err != nil {
+	level, what := levelOfForeign(&f), upstreamHistory
+	if level == level11 {
+		what = "an ML-DSA key of another cluster"
+	}
+	if err := w.needLevel(level, what); err != nil {
 		return err
 	}
 	return w.do(ctx, putForeign, time.Time{}, f)

@@ -62,8 +62,7 @@ func validate(token, audience string, now time.Time,
 		return none, nil, err
 	}
 	// Sections 2.1 and 5.1: compact serialization, and no algorithm but these.
-	tok, err := jwt.ParseSigned(token, []jose.SignatureAlgorithm{jose.RS256, jose.RS384, jose.RS512,
-		jose.ES256, jose.ES384, jose.ES512, jose.PS256, jose.PS384, jose.PS512})
+	tok, err := jwt.ParseSigned(token, identity.JWTAlgorithms[jose.SignatureAlgorithm]())
 	if err != nil {
 		return none, nil, fmt.Errorf("parsing the token: %v", err)
 	}

@@ -3,8 +3,6 @@ package bundledoc
 
 import (
 	"crypto"
-	"crypto/ecdsa"
-	"crypto/rsa"
 	"crypto/x509"
 	"fmt"
 	"maps"
@@ -63,11 +61,7 @@ func JWTKeys(b *identity.Bundle) map[string]crypto.PublicKey {
 			continue
 		}
 		key, err := x509.ParsePKIXPublicKey(der)
-		if err != nil {
-			continue
-		}
-		switch key.(type) {
-		case *ecdsa.PublicKey, *rsa.PublicKey:
+		if err == nil && identity.CheckJWTKey(key) == nil {
 			keys[kid] = key
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/elliptic"
+	"crypto/mldsa"
 	"crypto/rsa"
 	"crypto/x509"
 	"encoding/json"
@@ -47,28 +48,34 @@ func PublishAhead(maxAge time.Duration) time.Duration { return 2 * maxAge }
 
 // NewDiscovery returns the handler of DiscoveryPath.
 func NewDiscovery(cfg OIDCConfig) (http.Handler, error) {
-	raw, err := marshalDiscovery(cfg.Issuer)
-	if err != nil {
+	if _, err := marshalDiscovery(cfg.Issuer, &identity.Bundle{}); err != nil {
 		return nil, err
 	}
 	return &endpoint{
 		bundle: cfg.Bundle, log: cfg.Log, fresh: cfg.MaxAge, anyone: true,
-		marshal: func(*identity.Bundle) ([]byte, error) { return raw, nil },
+		marshal: func(b *identity.Bundle) ([]byte, error) { return marshalDiscovery(cfg.Issuer, b) },
 	}, nil
 }
 
 // OIDCDocuments returns what the handlers of DiscoveryPath and KeysPath serve.
 func OIDCDocuments(issuer string, b *identity.Bundle) (discovery, keys []byte, err error) {
-	if discovery, err = marshalDiscovery(issuer); err != nil {
+	if discovery, err = marshalDiscovery(issuer, b); err != nil {
 		return nil, nil, err
 	}
 	keys, err = marshalKeys(b)
 	return discovery, keys, err
 }
 
-func marshalDiscovery(issuer string) ([]byte, error) {
+func marshalDiscovery(issuer string, b *identity.Bundle) ([]byte, error) {
 	if err := identity.CheckIssuer(issuer); err != nil {
 		return nil, fmt.Errorf("creating the OIDC discovery document: %w", err)
+	}
+
+	// Some consumers read this list only once, so it names ES384 before any key has it. ML-DSA is named only beside such
+	// a key, because few consumers know it.
+	algorithms := []string{string(jose.ES256), string(jose.ES384), string(jose.RS256)}
+	if slices.ContainsFunc(slices.Collect(maps.Values(b.JWT)), identity.IsPostQuantum) {
+		algorithms = append(algorithms, string(jose.MLDSA44), string(jose.MLDSA65), string(jose.MLDSA87))
 	}
 	raw, err := json.Marshal(struct {
 		Issuer        string   `json:"issuer"`
@@ -80,8 +87,7 @@ func marshalDiscovery(issuer string) ([]byte, error) {
 		Claims        []string `json:"claims_supported"`
 	}{
 		issuer, issuer + AuthorizePath, issuer + KeysPath, []string{"id_token"}, []string{"public"},
-		[]string{string(jose.ES256), string(jose.RS256)},
-		[]string{"iss", "sub", "aud", "iat", "exp"},
+		algorithms, []string{"iss", "sub", "aud", "iat", "exp"},
 	})
 	if err != nil {
 		return nil, fmt.Errorf("creating the OIDC discovery document: %w", err)
@@ -124,6 +130,8 @@ func marshalKeys(b *identity.Bundle) ([]byte, error) {
 
 func algorithmOf(key crypto.PublicKey) (jose.SignatureAlgorithm, bool) {
 	switch k := key.(type) {
+	case *mldsa.PublicKey:
+		return jose.SignatureAlgorithm(k.Parameters().String()), true
 	case *rsa.PublicKey:
 		return jose.RS256, true
 	case *ecdsa.PublicKey:

@@ -22,9 +22,6 @@ import (
 // Only this cluster's own authorities count, and not the whole bundle. An upstream's other CAs and downstream clusters
 // can sign any name in the trust domain, and would otherwise read every secret.
 
-// jwtAlgorithms are those of a cluster's JWT authorities.
-var jwtAlgorithms = []jose.SignatureAlgorithm{jose.ES256, jose.RS256}
-
 // verified remembers the SVIDs whose signatures were good, by their hashes. Handler.admit judges them at every request.
 type verified struct {
 	mu sync.Mutex
@@ -125,9 +122,9 @@ func (h *Handler) verifyJWT(token string) (credential, error) {
 	if len(token) > identity.MaxTokenBytes || !identity.IsCompact(token) {
 		return credential{}, errors.New("the token is not a JWT")
 	}
-	parsed, err := fips.ParseToken(jwt.ParseSigned, token, jwtAlgorithms)
+	parsed, err := fips.ParseToken(jwt.ParseSigned, token, identity.JWTAlgorithms[jose.SignatureAlgorithm]())
 	if err != nil {
-		return credential{}, errors.New("the token is not a JWT signed with ES256 or RS256")
+		return credential{}, errors.New("the token is not a JWT, or its algorithm is not allowed for a JWT-SVID")
 	}
 	header := parsed.Headers[0]
 	if typ, ok := header.ExtraHeaders[jose.HeaderType]; ok && typ != "JWT" && typ != "JOSE" {
@@ -176,10 +173,8 @@ type unverified struct {
 
 // peek returns the zero value for a malformed token.
 func peek(token string) unverified {
-	parsed, err := fips.ParseToken(jwt.ParseSigned, token, []jose.SignatureAlgorithm{
-		jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512,
-		jose.EdDSA,
-	})
+	parsed, err := fips.ParseToken(jwt.ParseSigned, token,
+		append(identity.JWTAlgorithms[jose.SignatureAlgorithm](), jose.EdDSA))
 	var claims jwt.Claims
 	if err != nil || parsed.UnsafeClaimsWithoutVerification(&claims) != nil {
 		return unverified{}

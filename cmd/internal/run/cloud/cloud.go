@@ -30,10 +30,9 @@ type Token struct {
 // refuses a token that every cloud would refuse with a less helpful message.
 func Parse(raw string) (Token, error) {
 	var claims jwt.Claims
-	parsed, err := jwt.ParseSigned(raw, []jose.SignatureAlgorithm{jose.ES256, jose.RS256})
+	parsed, err := jwt.ParseSigned(raw, identity.JWTAlgorithms[jose.SignatureAlgorithm]())
 	if err != nil || parsed.UnsafeClaimsWithoutVerification(&claims) != nil {
-		return Token{}, fmt.Errorf("%w: cannot parse the JWT-SVID. Expected a JWT signed with ES256 or RS256",
-			identity.ErrInvalid)
+		return Token{}, fmt.Errorf("%w: cannot parse the JWT-SVID. Expected a signed JWT", identity.ErrInvalid)
 	}
 	if claims.Issuer == "" {
 		return Token{}, fmt.Errorf("%w: the JWT-SVID has no issuer claim, so cloud providers cannot verify it. Set "+

@@ -292,9 +292,7 @@ func (k *keeper) token(ctx context.Context, f *file, m material, last *content) 
 
 // keyIDOf returns "" if the token names no key.
 func keyIDOf(token string) string {
-	parsed, err := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{
-		jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512,
-	})
+	parsed, err := jose.ParseSignedCompact(token, identity.JWTAlgorithms[jose.SignatureAlgorithm]())
 	if err != nil {
 		return ""
 	}
