@@ -463,7 +463,7 @@ func TestKeyTypes(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
 	c.grant("web", web())
-	for _, kt := range []KeyType{KeyP256, KeyP384, KeyEd25519, KeyRSA2048} {
+	for _, kt := range []KeyType{KeyP256, "ec-p384", "ed25519", KeyRSA2048, "ml-dsa-65"} {
 		t.Run(string(kt), func(t *testing.T) {
 			cfg := c.config()
 			cfg.KeyType = kt
@@ -474,8 +474,8 @@ func TestKeyTypes(t *testing.T) {
 				t.Fatal(err)
 			}
 			if got := fmt.Sprintf("%T", key); got != map[KeyType]string{
-				KeyP256: "*ecdsa.PrivateKey", KeyP384: "*ecdsa.PrivateKey", KeyEd25519: "ed25519.PrivateKey",
-				KeyRSA2048: "*rsa.PrivateKey",
+				KeyP256: "*ecdsa.PrivateKey", "ec-p384": "*ecdsa.PrivateKey", "ed25519": "ed25519.PrivateKey",
+				KeyRSA2048: "*rsa.PrivateKey", "ml-dsa-65": "*mldsa.PrivateKey",
 			}[kt] {
 				t.Errorf("key is a %s", got)
 			}

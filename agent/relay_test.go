@@ -10,7 +10,8 @@ import (
 
 func TestEveryKeyTypeProvesADestination(t *testing.T) {
 	for kind, algorithm := range map[KeyType]x509.PublicKeyAlgorithm{
-		KeyP256: x509.ECDSA, KeyP384: x509.ECDSA, KeyEd25519: x509.Ed25519, KeyRSA2048: x509.RSA,
+		KeyP256: x509.ECDSA, "ec-p384": x509.ECDSA, "ed25519": x509.Ed25519, KeyRSA2048: x509.RSA,
+		"ml-dsa-65": x509.MLDSA,
 	} {
 		pair, err := kind.makePair()
 		if err != nil {

@@ -3,6 +3,7 @@ package api
 import (
 	"crypto"
 	"crypto/ed25519"
+	"crypto/mldsa"
 	"crypto/rand"
 	"crypto/rsa"
 	"crypto/sha256"
@@ -61,7 +62,7 @@ func NewProof(svid *identity.X509SVID, holder string) (*nodev1.Proof, error) {
 	}
 	var opts crypto.SignerOpts = crypto.SHA256
 	switch key.(type) {
-	case ed25519.PrivateKey:
+	case ed25519.PrivateKey, *mldsa.PrivateKey:
 		opts = crypto.Hash(0)
 	case *rsa.PrivateKey:
 		opts = &rsa.PSSOptions{Hash: crypto.SHA256, SaltLength: rsa.PSSSaltLengthEqualsHash}
@@ -75,6 +76,7 @@ func NewProof(svid *identity.X509SVID, holder string) (*nodev1.Proof, error) {
 
 var proofAlgorithms = map[x509.PublicKeyAlgorithm]x509.SignatureAlgorithm{
 	x509.ECDSA: x509.ECDSAWithSHA256, x509.Ed25519: x509.PureEd25519, x509.RSA: x509.SHA256WithRSAPSS,
+	x509.MLDSA: x509.MLDSA65,
 }
 
 // CheckProof verifies the signature of a Proof. It does not verify the certificate.

@@ -5,6 +5,7 @@ import (
 	"encoding/hex"
 	"os"
 	"path"
+	"slices"
 	"strings"
 
 	"countersign.io/countersign/identity"
@@ -34,7 +35,7 @@ type Agent struct {
 	// "none" switches it off; default: agent.key in systemd's $STATE_DIRECTORY, or else in /var/lib/countersign-agent
 	KeyFile  string        `yaml:"key_file"`
 	Health   string        `yaml:"health"`   // host:port of /live, /ready and /metrics, plain HTTP
-	KeyType  string        `yaml:"key_type"` // the type of workloads' keys: ec-p256, ec-p384, ed25519 or rsa-2048
+	KeyType  string        `yaml:"key_type"` // of workloads' keys: ec-p256, ec-p384, ed25519, rsa-2048 or ml-dsa-65
 	Workload AgentWorkload `yaml:"workload"`
 	CSI      *AgentCSI     `yaml:"csi"`
 	Drafts   AgentDrafts   `yaml:"drafts"`
@@ -308,10 +309,8 @@ func (c *Agent) check() *faults {
 		f.absolute("key_file", c.KeyFile)
 	}
 	f.address("health", c.Health)
-	switch c.KeyType {
-	case "ec-p256", "ec-p384", "ed25519", "rsa-2048":
-	default:
-		f.value("key_type %q: expected ec-p256, ec-p384, ed25519 or rsa-2048", c.KeyType)
+	if all := identity.WorkloadAlgorithms(); !slices.Contains(all, c.KeyType) {
+		f.value("key_type %q: expected one of %s", c.KeyType, strings.Join(all, ", "))
 	}
 	f.absolute("workload.token_path", c.Workload.TokenPath)
 	if c.Workload.Docker != nil {

@@ -27,7 +27,7 @@ var choices = map[string][]string{
 	"ca.algorithm": {"ec-p256", "ec-p384", "ml-dsa-65"}, "ca.jwt_algorithm": {"ES256", "ES384", "ML-DSA-65", "RS256"},
 	"ca.rotation": {"auto", "manual"},
 	"log.level":   {"debug", "info", "warn", "error"}, "log.format": {"text", "json"},
-	"key_type": {"ec-p256", "ec-p384", "ed25519", "rsa-2048"},
+	"key_type": {"ec-p256", "ec-p384", "ed25519", "rsa-2048", "ml-dsa-65"},
 }
 
 // durationPattern matches what package duration reads: the durations of Go, and those that begin with weeks or days.

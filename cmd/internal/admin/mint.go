@@ -3,10 +3,6 @@ package admin
 import (
 	"context"
 	"crypto"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
-	"crypto/rsa"
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
@@ -117,14 +113,13 @@ admin or a downstream cluster. The audit log records it as mint.x509.`,
 	f.StringVar(&req.CommonName, "common-name", "", "common name in the certificate (default: none)")
 	f.StringSliceVar(&req.IpAddresses, "ip", nil, "IP address in the certificate (repeatable)")
 	f.DurationVar(&ttl, "ttl", 0, "lifetime, 5s to 24h (default the trust domain's)")
-	f.StringVar(&keyType, "key-type", "ec-p256", "ec-p256, ec-p384, rsa-2048 or rsa-4096")
+	f.StringVar(&keyType, "key-type", "ec-p256", "one of "+strings.Join(mintKeyTypes(), ", "))
 	f.StringVar(&dir, "write", "", "write svid.pem, key.pem (0600) and bundle.pem into this directory")
 	f.BoolVar(&printKey, "print-key", false, "print the private key too, to standard output")
 	cli.ReadFlags(f, cli.AsID, "id")
 	cli.ReadFlags(f, cli.AsWord, "dns", "key-type")
 	_ = cmd.RegisterFlagCompletionFunc("key-type",
-		cobra.FixedCompletions([]string{"ec-p256", "ec-p384", "rsa-2048", "rsa-4096"},
-			cobra.ShellCompDirectiveNoFileComp))
+		cobra.FixedCompletions(mintKeyTypes(), cobra.ShellCompDirectiveNoFileComp))
 	return cli.BareValue(cmd)
 }
 
@@ -140,7 +135,7 @@ func endsWithIssuer(chain [][]byte) bool {
 
 // lastsLessThan reports whether a JWT-SVID has a shorter lifetime than ttl, by its own claims.
 func lastsLessThan(token string, ttl time.Duration) bool {
-	parsed, err := jwt.ParseSigned(token, []jose.SignatureAlgorithm{jose.ES256, jose.RS256})
+	parsed, err := jwt.ParseSigned(token, identity.JWTAlgorithms[jose.SignatureAlgorithm]())
 	if err != nil {
 		return false
 	}
@@ -157,19 +152,14 @@ func warnOfShortLifetime(cmd *cobra.Command, end *timestamppb.Timestamp) {
 		"the authorities, run: `countersign authority list`")
 }
 
+func mintKeyTypes() []string { return append(identity.WorkloadAlgorithms(), string(identity.RSA4096)) }
+
 func mintKey(kind string) (crypto.Signer, error) {
-	switch kind {
-	case "ec-p256":
-		return ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	case "ec-p384":
-		return ecdsa.GenerateKey(elliptic.P384(), rand.Reader)
-	case "rsa-2048":
-		return rsa.GenerateKey(rand.Reader, 2048)
-	case "rsa-4096":
-		return rsa.GenerateKey(rand.Reader, 4096)
+	if !slices.Contains(mintKeyTypes(), kind) {
+		return nil, fmt.Errorf("%w: --key-type %q must be one of %s",
+			identity.ErrInvalid, kind, strings.Join(mintKeyTypes(), ", "))
 	}
-	return nil, fmt.Errorf("%w: --key-type %q must be ec-p256, ec-p384, rsa-2048 or rsa-4096",
-		identity.ErrInvalid, kind)
+	return identity.Algorithm(kind).GenerateKey()
 }
 
 func mintedOf(req *adminv1.MintX509Request, res *adminv1.MintX509Response, key crypto.Signer, dir string,

@@ -59,7 +59,8 @@ see docs/identities/ci-jobs.md.`,
 	token.flags(cmd, f, "")
 	f.StringVar(&c.Socket, "socket", defaultSidecarSocket, "the Workload API socket")
 	f.StringVar(&c.Health, "health", "127.0.0.1:8081", "host:port of /live, /ready and /metrics, plain HTTP")
-	f.StringVar(&c.KeyType, "key-type", "ec-p256", "type of the pod's keys: ec-p256, ec-p384, ed25519 or rsa-2048")
+	f.StringVar(&c.KeyType, "key-type", "ec-p256",
+		"type of the pod's keys: "+strings.Join(identity.WorkloadAlgorithms(), ", "))
 	f.BoolVar(&c.SDSWithoutHeader, "sds-without-header", false,
 		"serve Envoy's SDS also to clients that do not send the metadata workload.spiffe.io")
 	f.StringVar(&level, "log", "info", "log level: debug, info, warn or error")

@@ -219,7 +219,7 @@ func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1
 			"limit is %d). This is probably a bug in the agent",
 			identity.ErrInvalid, len(w.held), rpc.MaxIdentities))
 	}
-	key, err := ca.ParsePublicKey(req.GetPublicKey())
+	key, err := ca.ParseLargePublicKey(req.GetPublicKey())
 	if err != nil {
 		return fail(err)
 	}

@@ -31,7 +31,7 @@ func (s *Service) MintX509(ctx context.Context, req *adminv1.MintX509Request) (*
 	if err := checkMintTTL(req.Ttl.AsDuration(), identity.MaxX509TTL); err != nil {
 		return nil, err
 	}
-	key, err := ca.ParsePublicKey(req.PublicKey)
+	key, err := ca.ParseLargePublicKey(req.PublicKey)
 	if err != nil {
 		return nil, err
 	}
