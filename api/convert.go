@@ -49,10 +49,15 @@ const Window = 1 << 20
 
 // OwnRootsOnly makes a client of the Workload API ask for the bundle without SPIRE's roots. A client that verifies
 // members by that bundle must use it.
-func OwnRootsOnly() grpc.DialOption {
+func OwnRootsOnly() grpc.DialOption { return withMetadataKey(identity.OwnRootsKey) }
+
+// JSONRootsOnly makes FetchX509Bundles return only the roots that may be written into a bundle map.
+func JSONRootsOnly() grpc.DialOption { return withMetadataKey(identity.JSONRootsKey) }
+
+func withMetadataKey(key string) grpc.DialOption {
 	return grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn,
 		method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-		return open(metadata.AppendToOutgoingContext(ctx, identity.OwnRootsKey, "true"), desc, conn, method, opts...)
+		return open(metadata.AppendToOutgoingContext(ctx, key, "true"), desc, conn, method, opts...)
 	})
 }
 
@@ -66,6 +71,7 @@ func BundleToWire(b *identity.Bundle) *workloadv1.Bundle {
 		Sequence:           b.Sequence,
 		RefreshHintSeconds: int64(b.RefreshHint / time.Second),
 		X509Authorities:    b.X509,
+		HeldBack:           b.HeldBack,
 	}
 	for kid, key := range b.JWT {
 		out.JwtAuthorities = append(out.JwtAuthorities, &workloadv1.JWTKey{Kid: kid, PublicKey: key})
@@ -117,6 +123,7 @@ func BundleFromWire(b *workloadv1.Bundle) (*identity.Bundle, error) {
 		RefreshHint: time.Duration(b.RefreshHintSeconds) * time.Second,
 		X509:        b.X509Authorities,
 		JWT:         make(map[string][]byte, len(b.JwtAuthorities)),
+		HeldBack:    b.HeldBack,
 	}
 	for _, k := range b.JwtAuthorities {
 		out.JWT[k.Kid] = k.PublicKey

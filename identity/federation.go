@@ -37,6 +37,8 @@ type Federation struct {
 	URL         string `json:"url"`
 	Profile     string `json:"profile"`
 	EndpointID  string `json:"endpoint_id,omitempty"` // https_spiffe: the SPIFFE ID that the endpoint must have
+	// PublishMLDSA lets the bundle's ML-DSA keys into programs' JWKS and bundle maps.
+	PublishMLDSA bool `json:"publish_ml_dsa,omitempty"`
 	// Bundle verifies the trust domain's identities; nil: none was pinned, and none fetched yet.
 	Bundle    *FederatedBundle `json:"bundle,omitempty"`
 	CreatedAt time.Time        `json:"created_at,omitzero"`
@@ -57,7 +59,7 @@ type FederatedBundle struct {
 	Revision uint64    `json:"revision,omitempty"`
 }
 
-// Bundle is the bundle as workloads see it.
+// Bundle returns the keys as a bundle that holds nothing back.
 func (b *FederatedBundle) Bundle(td spiffeid.TrustDomain) *Bundle {
 	out := &Bundle{TrustDomain: td, Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT}
 	if out.JWT == nil {

@@ -457,6 +457,10 @@ type Bundle struct {
 	// FromSPIRE holds SPIRE's keys during a migration. They are apart from X509 and JWT, so that no verifier sees them
 	// unless it calls ForWorkloads.
 	FromSPIRE *SPIREKeys `json:",omitempty"`
+	// HeldBack has the KeyDigest of each key that ForJSON leaves out.
+	HeldBack []string `json:",omitempty"`
+	// Ignored describes each X.509 or JWT key that the parser of a bundle document skipped.
+	Ignored []string `json:"-"`
 }
 
 // RecoveredBy is the least amount by which the bundle's sequence jumps when a cluster is recovered from a member that

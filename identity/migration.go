@@ -41,6 +41,8 @@ type Migration struct {
 	EndedAt   time.Time      `json:"ended_at,omitzero"`
 	// SyncTime is how long SPIRE must serve a key of ours before its agents and partners are taken to have it.
 	SyncTime time.Duration `json:"sync_time,omitempty"`
+	// PublishMLDSA lets SPIRE's ML-DSA keys into programs' JWKS and bundle maps.
+	PublishMLDSA bool `json:"publish_ml_dsa,omitempty"`
 
 	// SPIRE's own keys, sorted. They are set only while the migration is active.
 	Roots []SPIRERoot `json:"roots,omitempty"`

@@ -28,7 +28,7 @@ type trust struct {
 // build makes the bundles from the records.
 func (v *trust) build(td spiffeid.TrustDomain, level uint32, sequence uint64) {
 	v.bundle = makeBundle(td, level, v.authorities, v.foreign)
-	v.bundle.FromSPIRE = spireKeys(v.bundle, v.migration)
+	v.bundle.FromSPIRE, v.bundle.HeldBack = spireKeys(v.bundle, v.migration), v.migration.HeldBack()
 	v.setSequence(sequence)
 }
 

@@ -30,12 +30,14 @@ type (
 )
 
 // federatedBundle makes the *identity.Bundle that Federated returns; nil if the relationship has none.
-func federatedBundle(f *identity.Federation) any {
-	td, err := spiffeid.TrustDomainFromString(f.TrustDomain)
-	if err != nil || f.Bundle == nil {
-		return nil
+func federatedBundle(f *identity.Federation) any { return f.ForWorkloads() }
+
+// levelOfFederation ignores ML-DSA roots, because release 0.11.0 could store them from a PEM file.
+func levelOfFederation(f *identity.Federation) uint32 {
+	if f.PublishMLDSA || (f.Bundle != nil && (&identity.Bundle{JWT: f.Bundle.JWT}).PostQuantumKeys() != nil) {
+		return level11
 	}
-	return f.Bundle.Bundle(td)
+	return level2
 }
 
 func federationRevision(f *identity.Federation) uint64 {
@@ -188,6 +190,9 @@ func (s *Store) Federated(trustDomain string) *identity.Bundle {
 func (w *Writer) PutFederation(ctx context.Context, now time.Time, f identity.Federation, replace bool,
 	ifRevision uint64) (identity.Federation, error) {
 	err := identity.CheckFederation(w.store.td, &f)
+	if f.PublishMLDSA {
+		err = errors.Join(err, w.needLevel(level11, "publishing the ML-DSA keys of a federated trust domain"))
+	}
 	if f.Bundle != nil {
 		b := *f.Bundle
 		f.Bundle = &b
@@ -233,6 +238,9 @@ func checkFederatedBundle(td string, b *identity.FederatedBundle, level uint32) 
 	case size.Exceeds(bundlesize.LimitAt(level)):
 		return needLevel(level, level8, fmt.Sprintf("the bundle of %q has %v. A bundle above the limits of %v",
 			td, size, bundlesize.LimitAt(level)))
+	}
+	if levelOfFederation(&identity.Federation{Bundle: b}) == level11 {
+		errs = append(errs, needLevel(level, level11, fmt.Sprintf("an ML-DSA key in the bundle of %q", td)))
 	}
 	if b.RefreshHint < 0 || b.RefreshHint > math.MaxInt64/2 {
 		bad("the refresh hint %v is out of range", b.RefreshHint)

@@ -25,7 +25,15 @@ var migrationTable = table[identity.Migration]{
 		`"entry_admins":["spiffe://example.org/a"],"configured_admins":["spiffe://example.org/b"],` +
 		`"longest_ttl":3600000000000,"unused_since":"2026-01-01T00:00:00Z"}`,
 	check:    (*identity.Migration).Check,
+	needs:    levelOfMigration,
 	revision: func(r *identity.Migration) uint64 { return r.Revision },
+}
+
+func levelOfMigration(m *identity.Migration) uint32 {
+	if m.PublishMLDSA || m.Keys().PostQuantumKeys() != nil {
+		return level11
+	}
+	return level4
 }
 
 // PutMigration replaces the migration from SPIRE. m.Revision must be that of the stored record, or 0 if there is none;
@@ -33,6 +41,11 @@ var migrationTable = table[identity.Migration]{
 func (w *Writer) PutMigration(ctx context.Context, m identity.Migration) error {
 	if err := m.Check(); err != nil {
 		return err
+	}
+	if levelOfMigration(&m) == level11 {
+		if err := w.needLevel(level11, "a migration with ML-DSA keys"); err != nil {
+			return err
+		}
 	}
 	return w.do(ctx, putMigration, time.Time{}, m)
 }

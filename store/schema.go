@@ -219,6 +219,7 @@ var federationTable = table[identity.Federation]{
 	key:       func(r *identity.Federation) string { return r.TrustDomain },
 	sample:    `{"trust_domain":"partner.org","bundle":{"sequence":1}}`,
 	check:     checkFederationRecord,
+	needs:     levelOfFederation,
 	revision:  federationRevision,
 	count:     func(s *Summary, _ *identity.Federation) { s.Federations++ },
 	notify:    func(c *identity.Change, trustDomain string) { c.Federation = trustDomain },

@@ -171,11 +171,21 @@ func (v *views) x509After(checked []identity.X509SVID, u *identity.Update) (*mes
 
 // x509OwnRoots is x509 without SPIRE's roots, for a caller that verifies members.
 func (v *views) x509OwnRoots(u *identity.Update) (*message, error) {
-	own := &identity.Update{SVIDs: u.SVIDs, Bundles: map[spiffeid.TrustDomain]*identity.Bundle{}}
+	return v.x509(withBundles(u, (*identity.Bundle).WithoutSPIRE))
+}
+
+// x509JSONRoots is x509Bundles without the roots that are held back, for a caller that writes a bundle map.
+func (v *views) x509JSONRoots(u *identity.Update) (*message, error) {
+	return v.x509Bundles(withBundles(u, (*identity.Bundle).ForJSON))
+}
+
+// withBundles returns an update with a part of each bundle.
+func withBundles(u *identity.Update, part func(*identity.Bundle) *identity.Bundle) *identity.Update {
+	out := &identity.Update{SVIDs: u.SVIDs, Bundles: map[spiffeid.TrustDomain]*identity.Bundle{}}
 	for td, b := range u.Bundles {
-		own.Bundles[td] = b.WithoutSPIRE()
+		out.Bundles[td] = part(b)
 	}
-	return v.x509(own)
+	return out
 }
 
 // x509Bundles is the answer to FetchX509Bundles (Workload API section 5.2.2).
@@ -194,7 +204,7 @@ func (v *views) x509Bundles(u *identity.Update) (*message, error) {
 
 // jwtBundles is the answer to FetchJWTBundles (Workload API section 6.2.2).
 func (v *views) jwtBundles(u *identity.Update) (*message, error) {
-	keysOf := func(b *identity.Bundle) map[string][]byte { return b.JWT }
+	keysOf := func(b *identity.Bundle) map[string][]byte { return b.ForJSON().JWT }
 	return v.update(u).jwtBundles.getKeys(u, keysOf, func(u *identity.Update) (protobuf.Message, error) {
 		resp := &workload.JWTBundlesResponse{Bundles: map[string][]byte{}}
 		for td, b := range u.Bundles {
@@ -271,8 +281,7 @@ type bundleView struct {
 
 func (v *views) bundle(b *identity.Bundle) *bundleView {
 	return v.bundles.of(b, func(b *identity.Bundle) *bundleView {
-		keys := bundledoc.JWTKeys(b)
-		jwks, err := bundledoc.MarshalJWKS(b, bundledoc.JWKs(keys))
-		return &bundleView{jwks, keys, err}
+		jwks, err := bundledoc.MarshalJWKS(b, bundledoc.JWKs(bundledoc.JWTKeys(b.ForJSON())))
+		return &bundleView{jwks, bundledoc.JWTKeys(b), err}
 	})
 }

@@ -40,6 +40,9 @@ func (s *Server) FetchX509SVID(_ *workload.X509SVIDRequest,
 // FetchX509Bundles streams the X.509 bundles that the caller may use.
 func (s *Server) FetchX509Bundles(_ *workload.X509BundlesRequest,
 	stream grpc.ServerStreamingServer[workload.X509BundlesResponse]) error {
+	if len(metadata.ValueFromIncomingContext(stream.Context(), identity.JSONRootsKey)) > 0 {
+		return s.updates(stream, s.views.x509JSONRoots)
+	}
 	return s.updates(stream, s.views.x509Bundles)
 }
 

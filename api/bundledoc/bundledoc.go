@@ -26,6 +26,7 @@ type bundleDocument struct {
 // Marshal is the bundle's SPIFFE document: X.509 and JWT authorities, sequence and refresh hint. It is
 // the same bytes for the same bundle. The Workload API serves its JWT keys only.
 func Marshal(b *identity.Bundle) ([]byte, error) {
+	b = b.ForJSON()
 	var keys []jose.JSONWebKey
 	for i, der := range b.X509 {
 		cert, err := x509.ParseCertificate(der)

@@ -2,7 +2,6 @@ package federation
 
 import (
 	"bytes"
-	"crypto/ecdsa"
 	"crypto/rsa"
 	"crypto/x509"
 	"encoding/base64"
@@ -46,6 +45,7 @@ func Marshal(b *identity.Bundle, hint time.Duration) ([]byte, error) { return ma
 
 // marshal also lists the keys of WIT-SVIDs, by kid.
 func marshal(b *identity.Bundle, hint time.Duration, wit map[string][]byte) ([]byte, error) {
+	b = b.ForJSON()
 	doc := document{
 		Keys: []jose.JSONWebKey{}, Sequence: b.Sequence, RefreshHint: int64((hint + time.Second - 1) / time.Second),
 	}
@@ -79,9 +79,9 @@ func marshal(b *identity.Bundle, hint time.Duration, wit map[string][]byte) ([]b
 	return raw, nil
 }
 
-// Parse reads the bundle document of another trust domain. It ignores unknown parameters, key types and key uses. Any
-// fault in a known part rejects the whole document, because a partial bundle is a different bundle. Its errors wrap
-// identity.ErrInvalid.
+// Parse reads the bundle document of another trust domain. It ignores unknown parameters, key types and key uses, and
+// lists the X.509 and JWT keys among them in Ignored. Any fault in a classical key rejects the whole document, because
+// a partial bundle is a different bundle. Its errors wrap identity.ErrInvalid.
 func Parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 	return parseAt(td, raw, time.Time{})
 }
@@ -151,7 +151,9 @@ func parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 		b.RefreshHint = time.Duration(*doc.RefreshHint) * time.Second
 	}
 	for i, k := range *doc.Keys {
-		if err := addKey(b, k); err != nil {
+		if err := addKey(b, k); errors.Is(err, errIgnored) {
+			b.Ignored = append(b.Ignored, fmt.Sprintf("key %d %v", i+1, err))
+		} else if err != nil {
 			return nil, fmt.Errorf("key %d: %w", i+1, err)
 		}
 	}
@@ -177,15 +179,18 @@ const (
 )
 
 // CheckBounds refuses a bundle that is too large for every agent to hold. A cluster below feature level 8 has lower
-// limits, which its store enforces.
+// limits, which its store enforces. ML-DSA keys do not count, because a member leaves out those that do not fit.
 func CheckBounds(b *identity.Bundle) error {
+	b = b.Without(b.PostQuantumKeys())
 	if size := bundlesize.Of(b.X509, b.JWT); size.Exceeds(bundlesize.Largest()) {
 		return fmt.Errorf("the bundle is too large. It has %v, and the limits are %v", size, bundlesize.Largest())
 	}
 	return nil
 }
 
-// addKey takes one key, or ignores it.
+var errIgnored = errors.New("is ignored")
+
+// addKey takes one key. If it skips an X.509 or JWT key, the error wraps errIgnored.
 func addKey(b *identity.Bundle, raw json.RawMessage) error {
 	var k struct {
 		Type  string   `json:"kty"`
@@ -195,30 +200,32 @@ func addKey(b *identity.Bundle, raw json.RawMessage) error {
 	if err := json.Unmarshal(raw, &k); err != nil {
 		return fmt.Errorf("not a JSON Web Key: %w", plain(err))
 	}
-	if k.Type != "EC" && k.Type != "RSA" && (k.Type != "OKP" || k.Use != useX509) ||
-		k.Use != useX509 && k.Use != useJWT {
-		return nil // section 4.2: unknown types and uses are ignored
+	if k.Use != useX509 && k.Use != useJWT {
+		return nil // section 4.2: unknown uses and types are ignored
 	}
+	add := func() error { return addJWT(b, raw) }
 	if k.Use == useX509 {
-		return addX509(b, k.Chain)
+		add = func() error { return addX509(b, k.Chain) }
 	}
-	var jwk jose.JSONWebKey
-	if err := fips.Exempt(func() error { return jwk.UnmarshalJSON(raw) }); err != nil {
-		return plain(err)
-	}
-	if !jwk.Valid() || !jwk.IsPublic() {
-		return errors.New("not a public key")
-	}
-	return addJWT(b, &jwk)
-}
 
-// addX509 takes a CA certificate, which may name any trust domain (X509-SVID, section 3.2). Section 6.2 has a key
-// without a certificate ignored, and all certificates but the first. The key's other parameters repeat what is in the
-// certificate, and are not read.
-func addX509(b *identity.Bundle, chain []string) error {
-	if len(chain) == 0 {
+	switch {
+	case k.Use == useX509 && len(k.Chain) == 0:
+		return fmt.Errorf("%w, because it has no certificate", errIgnored) // X509-SVID, section 6.2
+	case k.Type == "EC", k.Type == "RSA", k.Type == "OKP" && k.Use == useX509:
+		return add()
+	case k.Type == "AKP":
+		// ML-DSA shares this type with algorithms that we do not know, so a failure must not cost the other keys.
+		if err := add(); err != nil {
+			return fmt.Errorf("%w, because it is not a usable ML-DSA key (%v)", errIgnored, err)
+		}
 		return nil
 	}
+	return fmt.Errorf("%w, because the key type %.20q is not supported for the use %s", errIgnored, k.Type, k.Use)
+}
+
+// addX509 takes a CA certificate, which may name any trust domain (X509-SVID, section 3.2). Section 6.2 has all
+// certificates but the first ignored. The key's other parameters repeat what is in the certificate, and are not read.
+func addX509(b *identity.Bundle, chain []string) error {
 	der, err := base64.StdEncoding.Strict().DecodeString(chain[0])
 	if err != nil {
 		return fmt.Errorf("decoding the certificate: %w", err)
@@ -229,6 +236,9 @@ func addX509(b *identity.Bundle, chain []string) error {
 	}
 	if !c.BasicConstraintsValid || !c.IsCA || c.KeyUsage != 0 && c.KeyUsage&x509.KeyUsageCertSign == 0 {
 		return errors.New("a certificate in the bundle is not a CA certificate, so it cannot be a trusted root")
+	}
+	if c.PublicKeyAlgorithm == x509.UnknownPublicKeyAlgorithm {
+		return fmt.Errorf("%w, because the algorithm of its certificate's key is not supported", errIgnored)
 	}
 	if err := identity.CheckCANames(c); err != nil {
 		return err
@@ -245,24 +255,24 @@ func addX509(b *identity.Bundle, chain []string) error {
 	return nil
 }
 
-func addJWT(b *identity.Bundle, jwk *jose.JSONWebKey) error {
+func addJWT(b *identity.Bundle, raw json.RawMessage) error {
+	var jwk jose.JSONWebKey
+	if err := fips.Exempt(func() error { return jwk.UnmarshalJSON(raw) }); err != nil {
+		return plain(err)
+	}
+	if !jwk.Valid() || !jwk.IsPublic() {
+		return errors.New("not a public key")
+	}
 	if jwk.KeyID == "" || len(jwk.KeyID) > identity.MaxFederatedKeyID {
 		return fmt.Errorf("the kid of a %s key has %d bytes, expected 1 to %d",
 			useJWT, len(jwk.KeyID), identity.MaxFederatedKeyID)
 	}
-	switch key := jwk.Key.(type) {
-	case *ecdsa.PublicKey:
-		if key.Curve.Params().BitSize < 256 {
-			return fmt.Errorf("the curve of key %q is too small (%d bits, the minimum is 256)",
-				prose.Truncate(jwk.KeyID, 100), key.Curve.Params().BitSize)
-		}
-	case *rsa.PublicKey:
-		if n := key.N.BitLen(); n < 2048 || n > 8192 {
-			return fmt.Errorf("RSA key %q has %d bits, expected 2048 to 8192", prose.Truncate(jwk.KeyID, 100), n)
-		}
-	default:
-		return fmt.Errorf("key %q has the type %T, which is not supported for JWT-SVIDs",
-			prose.Truncate(jwk.KeyID, 100), jwk.Key)
+	if key, ok := jwk.Key.(*rsa.PublicKey); ok && (key.N.BitLen() < 2048 || key.N.BitLen() > 8192) {
+		return fmt.Errorf("RSA key %q has %d bits, expected 2048 to 8192",
+			prose.Truncate(jwk.KeyID, 100), key.N.BitLen())
+	}
+	if err := identity.CheckJWTKey(jwk.Key); err != nil {
+		return fmt.Errorf("key %q: %w", prose.Truncate(jwk.KeyID, 100), err)
 	}
 	der, err := x509.MarshalPKIXPublicKey(jwk.Key)
 	if err != nil {

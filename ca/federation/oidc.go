@@ -74,7 +74,7 @@ func marshalDiscovery(issuer string, b *identity.Bundle) ([]byte, error) {
 	// Some consumers read this list only once, so it names ES384 before any key has it. ML-DSA is named only beside such
 	// a key, because few consumers know it.
 	algorithms := []string{string(jose.ES256), string(jose.ES384), string(jose.RS256)}
-	if slices.ContainsFunc(slices.Collect(maps.Values(b.JWT)), identity.IsPostQuantum) {
+	if slices.ContainsFunc(slices.Collect(maps.Values(b.ForJSON().JWT)), identity.IsPostQuantum) {
 		algorithms = append(algorithms, string(jose.MLDSA44), string(jose.MLDSA65), string(jose.MLDSA87))
 	}
 	raw, err := json.Marshal(struct {
@@ -109,6 +109,7 @@ func NewKeys(cfg OIDCConfig) http.Handler {
 }
 
 func marshalKeys(b *identity.Bundle) ([]byte, error) {
+	b = b.ForJSON()
 	set := jose.JSONWebKeySet{Keys: []jose.JSONWebKey{}}
 	for _, kid := range slices.Sorted(maps.Keys(b.JWT)) {
 		key, err := x509.ParsePKIXPublicKey(b.JWT[kid])

@@ -47,6 +47,8 @@ type bundleJSON struct {
 	RefreshHint time.Duration     `json:"refresh_hint"`
 	X509        [][]byte          `json:"x509"`
 	JWT         map[string][]byte `json:"jwt"`
+	// HeldBack is present only with such keys. Release 0.11.0 then refuses the file, and attests again.
+	HeldBack []string `json:"held_back,omitempty"`
 }
 
 type svidFile struct {
@@ -77,6 +79,7 @@ func decode(data []byte, out any) error {
 func bundleToJSON(b *identity.Bundle) bundleJSON {
 	return bundleJSON{
 		TrustDomain: b.TrustDomain.Name(), Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT,
+		HeldBack: b.HeldBack,
 	}
 }
 
@@ -87,6 +90,7 @@ func (b *bundleJSON) bundle() (*identity.Bundle, error) {
 	}
 	return &identity.Bundle{
 		TrustDomain: td, Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT,
+		HeldBack: b.HeldBack,
 	}, nil
 }
 

@@ -112,7 +112,7 @@ func SameContent(a, b *Bundles) bool {
 
 func sameContent(a, b *identity.Bundle) bool {
 	if a.TrustDomain != b.TrustDomain || a.RefreshHint != b.RefreshHint ||
-		len(a.JWT) != len(b.JWT) || !a.FromSPIRE.Equal(b.FromSPIRE) ||
+		len(a.JWT) != len(b.JWT) || !a.FromSPIRE.Equal(b.FromSPIRE) || !slices.Equal(a.HeldBack, b.HeldBack) ||
 		!slices.EqualFunc(a.X509, b.X509, bytes.Equal) || !slices.Equal(a.Ending, b.Ending) {
 		return false
 	}

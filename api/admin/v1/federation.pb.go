@@ -30,12 +30,13 @@ type PutFederationRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	TrustDomain   string                 `protobuf:"bytes,1,opt,name=trust_domain,json=trustDomain,proto3" json:"trust_domain,omitempty"`
 	Url           string                 `protobuf:"bytes,2,opt,name=url,proto3" json:"url,omitempty"`
-	Profile       string                 `protobuf:"bytes,3,opt,name=profile,proto3" json:"profile,omitempty"`                         // https_spiffe or https_web
-	EndpointId    string                 `protobuf:"bytes,4,opt,name=endpoint_id,json=endpointId,proto3" json:"endpoint_id,omitempty"` // https_spiffe: the SPIFFE ID that the endpoint must have
-	Bundle        *v1.Bundle             `protobuf:"bytes,5,opt,name=bundle,proto3" json:"bundle,omitempty"`                           // pinned in place of what is there; needed on create with https_spiffe
-	Revision      uint64                 `protobuf:"varint,6,opt,name=revision,proto3" json:"revision,omitempty"`                      // on update: the revision that was read, or 0 for any
-	DryRun        bool                   `protobuf:"varint,7,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`            // check it, and change nothing
-	ManagedBy     string                 `protobuf:"bytes,8,opt,name=managed_by,json=managedBy,proto3" json:"managed_by,omitempty"`    // as of an entry
+	Profile       string                 `protobuf:"bytes,3,opt,name=profile,proto3" json:"profile,omitempty"`                                        // https_spiffe or https_web
+	EndpointId    string                 `protobuf:"bytes,4,opt,name=endpoint_id,json=endpointId,proto3" json:"endpoint_id,omitempty"`                // https_spiffe: the SPIFFE ID that the endpoint must have
+	Bundle        *v1.Bundle             `protobuf:"bytes,5,opt,name=bundle,proto3" json:"bundle,omitempty"`                                          // pinned in place of what is there; needed on create with https_spiffe
+	Revision      uint64                 `protobuf:"varint,6,opt,name=revision,proto3" json:"revision,omitempty"`                                     // on update: the revision that was read, or 0 for any
+	DryRun        bool                   `protobuf:"varint,7,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`                           // check it, and change nothing
+	ManagedBy     string                 `protobuf:"bytes,8,opt,name=managed_by,json=managedBy,proto3" json:"managed_by,omitempty"`                   // as of an entry
+	PublishMlDsa  *bool                  `protobuf:"varint,9,opt,name=publish_ml_dsa,json=publishMlDsa,proto3,oneof" json:"publish_ml_dsa,omitempty"` // let its ML-DSA keys into JWKS and bundle maps; absent: no change
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -126,6 +127,13 @@ func (x *PutFederationRequest) GetManagedBy() string {
 	return ""
 }
 
+func (x *PutFederationRequest) GetPublishMlDsa() bool {
+	if x != nil && x.PublishMlDsa != nil {
+		return *x.PublishMlDsa
+	}
+	return false
+}
+
 type FederationRelationship struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	TrustDomain string                 `protobuf:"bytes,1,opt,name=trust_domain,json=trustDomain,proto3" json:"trust_domain,omitempty"`
@@ -146,6 +154,7 @@ type FederationRelationship struct {
 	StatusUnknownBecause string                 `protobuf:"bytes,15,opt,name=status_unknown_because,json=statusUnknownBecause,proto3" json:"status_unknown_because,omitempty"`
 	Entries              uint32                 `protobuf:"varint,16,opt,name=entries,proto3" json:"entries,omitempty"` // that federate with it; in answers about one relationship
 	ManagedBy            string                 `protobuf:"bytes,17,opt,name=managed_by,json=managedBy,proto3" json:"managed_by,omitempty"`
+	PublishMlDsa         bool                   `protobuf:"varint,18,opt,name=publish_ml_dsa,json=publishMlDsa,proto3" json:"publish_ml_dsa,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -297,6 +306,13 @@ func (x *FederationRelationship) GetManagedBy() string {
 		return x.ManagedBy
 	}
 	return ""
+}
+
+func (x *FederationRelationship) GetPublishMlDsa() bool {
+	if x != nil {
+		return x.PublishMlDsa
+	}
+	return false
 }
 
 // RefreshStatus is in the memory of the member that leads.
@@ -648,7 +664,7 @@ var File_api_admin_v1_federation_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_federation_proto_rawDesc = "" +
 	"\n" +
-	"\x1dapi/admin/v1/federation.proto\x12\x14countersign.admin.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x18api/admin/v1/admin.proto\x1a\x1eapi/workload/v1/workload.proto\"\x93\x02\n" +
+	"\x1dapi/admin/v1/federation.proto\x12\x14countersign.admin.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x18api/admin/v1/admin.proto\x1a\x1eapi/workload/v1/workload.proto\"\xd1\x02\n" +
 	"\x14PutFederationRequest\x12!\n" +
 	"\ftrust_domain\x18\x01 \x01(\tR\vtrustDomain\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\x12\x18\n" +
@@ -659,7 +675,9 @@ const file_api_admin_v1_federation_proto_rawDesc = "" +
 	"\brevision\x18\x06 \x01(\x04R\brevision\x12\x17\n" +
 	"\adry_run\x18\a \x01(\bR\x06dryRun\x12\x1d\n" +
 	"\n" +
-	"managed_by\x18\b \x01(\tR\tmanagedBy\"\xc1\x05\n" +
+	"managed_by\x18\b \x01(\tR\tmanagedBy\x12)\n" +
+	"\x0epublish_ml_dsa\x18\t \x01(\bH\x00R\fpublishMlDsa\x88\x01\x01B\x11\n" +
+	"\x0f_publish_ml_dsa\"\xe7\x05\n" +
 	"\x16FederationRelationship\x12!\n" +
 	"\ftrust_domain\x18\x01 \x01(\tR\vtrustDomain\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\x12\x18\n" +
@@ -681,7 +699,8 @@ const file_api_admin_v1_federation_proto_rawDesc = "" +
 	"\x16status_unknown_because\x18\x0f \x01(\tR\x14statusUnknownBecause\x12\x18\n" +
 	"\aentries\x18\x10 \x01(\rR\aentries\x12\x1d\n" +
 	"\n" +
-	"managed_by\x18\x11 \x01(\tR\tmanagedBy\"\xa1\x02\n" +
+	"managed_by\x18\x11 \x01(\tR\tmanagedBy\x12$\n" +
+	"\x0epublish_ml_dsa\x18\x12 \x01(\bR\fpublishMlDsa\"\xa1\x02\n" +
 	"\rRefreshStatus\x12=\n" +
 	"\flast_attempt\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\vlastAttempt\x12=\n" +
 	"\flast_success\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\vlastSuccess\x12=\n" +
@@ -783,6 +802,7 @@ func file_api_admin_v1_federation_proto_init() {
 		return
 	}
 	file_api_admin_v1_admin_proto_init()
+	file_api_admin_v1_federation_proto_msgTypes[0].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -35,6 +35,7 @@ type StartMigrationRequest struct {
 	LongestTtl    *durationpb.Duration `protobuf:"bytes,6,opt,name=longest_ttl,json=longestTtl,proto3" json:"longest_ttl,omitempty"` // of SPIRE's SVIDs, if its entries and its default for X.509 do not show it
 	AdminIds      []string             `protobuf:"bytes,7,rep,name=admin_ids,json=adminIds,proto3" json:"admin_ids,omitempty"`       // admin_ids in SPIRE's configuration
 	DryRun        bool                 `protobuf:"varint,8,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	PublishMlDsa  *bool                `protobuf:"varint,9,opt,name=publish_ml_dsa,json=publishMlDsa,proto3,oneof" json:"publish_ml_dsa,omitempty"` // let SPIRE's ML-DSA keys into JWKS and bundle maps; absent: no change
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -121,6 +122,13 @@ func (x *StartMigrationRequest) GetAdminIds() []string {
 func (x *StartMigrationRequest) GetDryRun() bool {
 	if x != nil {
 		return x.DryRun
+	}
+	return false
+}
+
+func (x *StartMigrationRequest) GetPublishMlDsa() bool {
+	if x != nil && x.PublishMlDsa != nil {
+		return *x.PublishMlDsa
 	}
 	return false
 }
@@ -452,7 +460,7 @@ var File_api_admin_v1_migration_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_migration_proto_rawDesc = "" +
 	"\n" +
-	"\x1capi/admin/v1/migration.proto\x12\x14countersign.admin.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x99\x02\n" +
+	"\x1capi/admin/v1/migration.proto\x12\x14countersign.admin.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xd7\x02\n" +
 	"\x15StartMigrationRequest\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04svid\x18\x02 \x01(\fR\x04svid\x12\x10\n" +
@@ -462,7 +470,9 @@ const file_api_admin_v1_migration_proto_rawDesc = "" +
 	"\vlongest_ttl\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\n" +
 	"longestTtl\x12\x1b\n" +
 	"\tadmin_ids\x18\a \x03(\tR\badminIds\x12\x17\n" +
-	"\adry_run\x18\b \x01(\bR\x06dryRun\"2\n" +
+	"\adry_run\x18\b \x01(\bR\x06dryRun\x12)\n" +
+	"\x0epublish_ml_dsa\x18\t \x01(\bH\x00R\fpublishMlDsa\x88\x01\x01B\x11\n" +
+	"\x0f_publish_ml_dsa\"2\n" +
 	"\x13GetMigrationRequest\x12\x1b\n" +
 	"\tkeys_only\x18\x01 \x01(\bR\bkeysOnly\"D\n" +
 	"\x13EndMigrationRequest\x12\x14\n" +
@@ -552,6 +562,7 @@ func file_api_admin_v1_migration_proto_init() {
 	if File_api_admin_v1_migration_proto != nil {
 		return
 	}
+	file_api_admin_v1_migration_proto_msgTypes[0].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

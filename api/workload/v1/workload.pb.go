@@ -879,7 +879,10 @@ type Bundle struct {
 	JwtPublishAheadMs int64 `protobuf:"varint,12,opt,name=jwt_publish_ahead_ms,json=jwtPublishAheadMs,proto3" json:"jwt_publish_ahead_ms,omitempty"`
 	// Only on the stream to a cluster below: the SHA-256 of each public key (PKIX) that was tainted or revoked without a
 	// theft. Any other tainted or revoked key counts as stolen.
-	RoutineKeys   [][]byte `protobuf:"bytes,13,rep,name=routine_keys,json=routineKeys,proto3" json:"routine_keys,omitempty"`
+	RoutineKeys [][]byte `protobuf:"bytes,13,rep,name=routine_keys,json=routineKeys,proto3" json:"routine_keys,omitempty"`
+	// The SHA-256, in hex, of each root and JWT key that programs must not get in a JWKS or a bundle map. These are the
+	// ML-DSA keys of a federated trust domain or of SPIRE, until an admin opts in. They still verify SVIDs.
+	HeldBack      []string `protobuf:"bytes,14,rep,name=held_back,json=heldBack,proto3" json:"held_back,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1001,6 +1004,13 @@ func (x *Bundle) GetJwtPublishAheadMs() int64 {
 func (x *Bundle) GetRoutineKeys() [][]byte {
 	if x != nil {
 		return x.RoutineKeys
+	}
+	return nil
+}
+
+func (x *Bundle) GetHeldBack() []string {
+	if x != nil {
+		return x.HeldBack
 	}
 	return nil
 }
@@ -1354,7 +1364,7 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\x04hint\x18\x05 \x01(\tR\x04hint\x127\n" +
 	"\tissued_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\bissuedAt\x129\n" +
 	"\n" +
-	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xd2\x05\n" +
+	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xef\x05\n" +
 	"\x06Bundle\x12!\n" +
 	"\ftrust_domain\x18\x01 \x01(\tR\vtrustDomain\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x120\n" +
@@ -1369,7 +1379,8 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	" \x03(\v2\x1f.countersign.workload.v1.JWTKeyR\x13spireJwtAuthorities\x12!\n" +
 	"\fcross_chains\x18\v \x03(\fR\vcrossChains\x12/\n" +
 	"\x14jwt_publish_ahead_ms\x18\f \x01(\x03R\x11jwtPublishAheadMs\x12!\n" +
-	"\froutine_keys\x18\r \x03(\fR\vroutineKeys\x1aO\n" +
+	"\froutine_keys\x18\r \x03(\fR\vroutineKeys\x12\x1b\n" +
+	"\theld_back\x18\x0e \x03(\tR\bheldBack\x1aO\n" +
 	"\x06Ending\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\atainted\x18\x02 \x01(\bR\atainted\x12\x1b\n" +

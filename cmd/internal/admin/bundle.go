@@ -7,6 +7,7 @@ import (
 	"encoding/pem"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"time"
 
@@ -119,6 +120,9 @@ func bundleFormats() map[string]func(io.Writer, *workloadv1.Bundle) error {
 func writeJWKS(w io.Writer, b *workloadv1.Bundle) error {
 	set := jose.JSONWebKeySet{Keys: []jose.JSONWebKey{}}
 	for _, k := range b.JwtAuthorities {
+		if slices.Contains(b.HeldBack, identity.KeyDigest(k.PublicKey)) {
+			continue
+		}
 		pub, err := x509.ParsePKIXPublicKey(k.PublicKey)
 		if err != nil {
 			return fmt.Errorf("parsing JWT key %s: %w", k.Kid, err)
@@ -298,13 +302,14 @@ replaced, and the stored JWT keys are kept.`,
 				if err != nil {
 					return err
 				}
-				b, err := readBundle(td, raw, format, old.Bundle)
+				parsed, err := readBundle(td, raw, format, old.Bundle)
 				if err != nil {
 					return fmt.Errorf("reading --file %s: %w", file, err)
 				}
-				if err := warnOfDates(cmd, b); err != nil {
+				if err := warnOfBundle(cmd, parsed); err != nil {
 					return err
 				}
+				b := api.BundleToWire(parsed)
 				res, err := c.UpdateFederation(ctx, &adminv1.PutFederationRequest{
 					TrustDomain: td.Name(), Url: old.Url, Profile: old.Profile, EndpointId: old.EndpointId,
 					Revision: old.Revision, Bundle: b,
@@ -323,11 +328,14 @@ replaced, and the stored JWT keys are kept.`,
 	return cmd
 }
 
-// warnOfDates names each authority of a bundle that is not valid now. Only --strict refuses it, because a partner's
-// bundle may hold its previous or its next root.
-func warnOfDates(cmd *cobra.Command, b *workloadv1.Bundle) error {
+// warnOfBundle names each key of a bundle that is ignored, and each authority that is not valid now. Only --strict
+// refuses it, because a partner's bundle may hold its previous or its next root.
+func warnOfBundle(cmd *cobra.Command, b *identity.Bundle) error {
 	var warnings []string
-	for i, der := range b.GetX509Authorities() {
+	for _, ignored := range b.Ignored {
+		warnings = append(warnings, "in the bundle, "+ignored)
+	}
+	for i, der := range b.X509 {
 		if c, err := x509.ParseCertificate(der); err == nil {
 			if err := certfile.CheckDates(c, time.Now()); err != nil {
 				warnings = append(warnings, fmt.Sprintf("X.509 authority %d in the bundle is not valid now, so it "+
@@ -340,11 +348,10 @@ func warnOfDates(cmd *cobra.Command, b *workloadv1.Bundle) error {
 
 // readBundle reads a bundle for another trust domain.
 func readBundle(td spiffeid.TrustDomain, raw []byte, format string,
-	old *workloadv1.Bundle) (*workloadv1.Bundle, error) {
+	old *workloadv1.Bundle) (*identity.Bundle, error) {
 	switch format {
 	case "spiffe":
-		b, err := federation.Parse(td, raw)
-		return api.BundleToWire(b), err
+		return federation.Parse(td, raw)
 	case "pem":
 	default:
 		return nil, fmt.Errorf("%w: unknown --format %q. Use spiffe or pem", identity.ErrInvalid, format)
@@ -376,5 +383,5 @@ func readBundle(td spiffeid.TrustDomain, raw []byte, format string,
 	if len(out.X509Authorities) == 0 {
 		return nil, fmt.Errorf("%w: the file contains no certificate", identity.ErrInvalid)
 	}
-	return out, nil
+	return api.BundleFromWire(out)
 }

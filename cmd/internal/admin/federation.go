@@ -215,9 +215,10 @@ has a lower sequence number. Use them when the partner has recreated its trust d
 	f.StringVar(&req.EndpointId, "endpoint-id", "", "with https_spiffe: the SPIFFE ID of the bundle endpoint")
 	f.StringVar(&bundleFile, "bundle-file", "",
 		"the partner's current bundle, in SPIFFE format (JWKS); - is standard input")
+	publishMLDSA := publishMLDSAFlag(cmd, "the partner's")
 	cli.ReadFlags(f, cli.AsWholeID, "endpoint-id")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		req.TrustDomain = args[0]
+		req.TrustDomain, req.PublishMlDsa = args[0], publishMLDSA()
 		if bundleFile != "" {
 			raw, err := input.Read(bundleFile)
 			if err != nil {
@@ -232,7 +233,7 @@ has a lower sequence number. Use them when the partner has recreated its trust d
 				return fmt.Errorf("reading --bundle-file: %w", err)
 			}
 			req.Bundle = api.BundleToWire(b)
-			if err := warnOfDates(cmd, req.Bundle); err != nil {
+			if err := warnOfBundle(cmd, b); err != nil {
 				return err
 			}
 		}
@@ -252,6 +253,18 @@ has a lower sequence number. Use them when the partner has recreated its trust d
 		})
 	}
 	return a.declare(cmd, behaviour{dryRun: true, strict: true, done: done})
+}
+
+// publishMLDSAFlag adds --publish-ml-dsa. The function that it returns gives nil unless the flag is set.
+func publishMLDSAFlag(cmd *cobra.Command, whose string) func() *bool {
+	value := cmd.Flags().Bool("publish-ml-dsa", false, "put "+whose+" ML-DSA keys into programs' JWKS and bundle "+
+		"maps, which Vault and go-spiffe before 2.10 then reject")
+	return func() *bool {
+		if !cmd.Flags().Changed("publish-ml-dsa") {
+			return nil
+		}
+		return value
+	}
 }
 
 // mergeFederation fills the unset fields of an update from the stored relationship. It keeps the revision, so that the

@@ -56,6 +56,7 @@ func migrateStart(a *admin) *cobra.Command {
 	var dir string
 	var syncTime, longestTTL time.Duration
 	var wait bool
+	var publishMLDSA func() *bool
 	cmd := a.declare(&cobra.Command{
 		Use: "start", Short: "Start exchanging trust bundle keys with SPIRE", Args: cobra.NoArgs,
 		Long: `Add SPIRE's keys to the bundle that workloads get, and this cluster's keys to SPIRE's bundle. The leader then follows the rotations
@@ -75,6 +76,7 @@ Repeat the command to change a setting, or to repair the link.`,
 			}
 			req.SyncTime = durationIfSet(cmd, "sync-time", syncTime)
 			req.LongestTtl = durationIfSet(cmd, "longest-ttl", longestTTL)
+			req.PublishMlDsa = publishMLDSA()
 			defer func() { clear(req.Key) }()
 			if err := readMinted(dir, &req); err != nil {
 				return err
@@ -94,6 +96,7 @@ Repeat the command to change a setting, or to repair the link.`,
 		"the longest lifetime of SPIRE's SVIDs, if its entries and default_x509_svid_ttl do not show it")
 	f.StringSliceVar(&req.AdminIds, "admin-id", nil,
 		"an ID in SPIRE's admin_ids, for which this cluster must not sign (repeatable)")
+	publishMLDSA = publishMLDSAFlag(cmd, "SPIRE's")
 	f.BoolVar(&wait, "wait", false, "return only when nodes can move")
 	cmd.Flag("dry-run").Usage = "change nothing: ask SPIRE, and show which keys would be exchanged"
 	return cmd

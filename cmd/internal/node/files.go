@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/localsocket"
 	runfiles "countersign.io/countersign/cmd/internal/run/files"
@@ -56,7 +57,7 @@ is YAML, as in docs/consumers/files.md, or spiffe-helper's configuration file.`,
 			log := cli.Logger(cmd.ErrOrStderr(), config.Log{Level: c.LogLevel})
 			return w.connect(ctx, func(client *workloadapi.Client) error {
 				return runfiles.Run(ctx, c, client, ownNotifier(log), reports, log)
-			})
+			}, api.JSONRootsOnly())
 		},
 	}
 	cmd.Flags().StringVarP(&path, "config", "c", "", "the configuration file")

@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
+	"google.golang.org/grpc"
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/cmd/internal/cli"
@@ -43,12 +44,12 @@ func (w *workload) connectionFlags(cmd *cobra.Command) {
 }
 
 // connect opens a client and calls f; errors of the Workload API come back as sentinels.
-func (w *workload) connect(ctx context.Context, f func(*workloadapi.Client) error) error {
+func (w *workload) connect(ctx context.Context, f func(*workloadapi.Client) error, options ...grpc.DialOption) error {
 	addr, err := endpoint(w.endpoint)
 	if err != nil {
 		return err
 	}
-	client, err := workloadapi.New(ctx, workloadapi.WithAddr(addr))
+	client, err := workloadapi.New(ctx, workloadapi.WithAddr(addr), workloadapi.WithDialOptions(options...))
 	if err != nil {
 		return fmt.Errorf("connecting to %s: %w", addr, err)
 	}

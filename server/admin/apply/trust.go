@@ -159,6 +159,7 @@ func federationRecords() *kind[identity.Federation] {
 		normalize: func(x *run, f *identity.Federation) (*identity.Federation, error) {
 			next := &identity.Federation{
 				TrustDomain: f.TrustDomain, URL: f.URL, Profile: f.Profile, EndpointID: f.EndpointID, Bundle: f.Bundle,
+				PublishMLDSA: f.PublishMLDSA,
 			}
 			return next, identity.CheckFederation(x.cfg.TrustDomain, next)
 		},

@@ -106,6 +106,9 @@ func (s *Service) requested(req *adminv1.StartMigrationRequest, now time.Time) (
 	if req.LongestTtl != nil { // what SPIRE shows raises it again
 		m.LongestTTL = req.LongestTtl.AsDuration()
 	}
+	if req.PublishMlDsa != nil {
+		m.PublishMLDSA = *req.PublishMlDsa
+	}
 	if len(req.AdminIds) > 0 {
 		m.ConfiguredAdmins = slices.Compact(slices.Sorted(slices.Values(req.AdminIds)))
 	}

@@ -3,18 +3,19 @@ package migration
 import (
 	"bytes"
 	"cmp"
-	"crypto/ecdsa"
-	"crypto/rsa"
 	"crypto/x509"
 	"encoding/hex"
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spiffe/spire-api-sdk/proto/spire/api/types"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/store/bundlesize"
 )
 
 // This file decides which keys are SPIRE's and which are ours. It does no I/O.
@@ -109,6 +110,15 @@ func (s *Service) merge(old *identity.Migration, theirs *published) (*identity.M
 			s.addJWTKey(&m, k)
 		}
 	}
+	theirs.ignored = s.leaveOutExcess(&m, old)
+	if n := countUnusable(theirs); n > 0 {
+		theirs.ignored = append(theirs.ignored, fmt.Sprintf("%s of SPIRE's bundle cannot be used, because the type "+
+			"or the size is not supported", prose.Count(n, "key", "keys")))
+	}
+	if len(m.Roots) == 0 && len(theirs.ignored) > 0 {
+		return nil, nil, fmt.Errorf("%w: no root of the SPIRE server at %s can be stored: %s",
+			identity.ErrPrecondition, m.Address, strings.Join(theirs.ignored, "; "))
+	}
 	if len(m.Roots) == 0 { // keeping the last ones is safer than never verifying the server again
 		return nil, nil, fmt.Errorf("%w: the bundle from the SPIRE server at %s contains no SPIRE root certificate",
 			identity.ErrPrecondition, m.Address)
@@ -117,6 +127,37 @@ func (s *Service) merge(old *identity.Migration, theirs *published) (*identity.M
 	slices.SortFunc(m.JWT, func(a, b identity.JWTKey) int { return cmp.Compare(a.ID, b.ID) })
 	m.LongestTTL = max(m.LongestTTL, theirs.defaultTTL)
 	return &m, missing, m.Check()
+}
+
+// leaveOutExcess removes the ML-DSA keys that the cluster cannot store, and says so.
+func (s *Service) leaveOutExcess(m, old *identity.Migration) (notes []string) {
+	level, limit := s.cfg.Store.Level(), bundlesize.Largest()
+	excess := bundlesize.Excess(m.Keys(), old.Keys(), level, limit)
+	if len(excess) == 0 {
+		return nil
+	}
+	listed := func(der []byte) bool { return slices.Contains(excess, identity.KeyDigest(der)) }
+	m.Roots = slices.DeleteFunc(m.Roots, func(r identity.SPIRERoot) bool { return listed(r.Cert) })
+	m.JWT = slices.DeleteFunc(m.JWT, func(k identity.JWTKey) bool { return listed(k.PublicKey) })
+	return []string{fmt.Sprintf("this cluster ignores %s of SPIRE, because %s",
+		prose.Count(len(excess), "ML-DSA key", "ML-DSA keys"), bundlesize.WhyExcess(level, limit))}
+}
+
+// countUnusable counts the keys of SPIRE's bundle that are skipped for their type or size.
+func countUnusable(theirs *published) (n int) {
+	for _, r := range theirs.X509Authorities {
+		certs, err := x509.ParseCertificates(r.Asn1)
+		unusable := func(c *x509.Certificate) bool { return !usable(c.RawSubjectPublicKeyInfo) }
+		if err != nil || slices.ContainsFunc(certs, unusable) {
+			n++
+		}
+	}
+	for _, k := range theirs.JwtAuthorities {
+		if !usable(k.PublicKey) {
+			n++
+		}
+	}
+	return n
 }
 
 // addRoot adds a root of SPIRE's bundle, unless it is or was ours. A root with our name never counts, whoever made it:
@@ -147,13 +188,8 @@ func (s *Service) addJWTKey(m *identity.Migration, k *types.JWTKey) {
 // usable reports whether a public key (PKIX) is of a type and size that every kind of bundle can hold. Others are
 // skipped: SPIRE could not remove one that somebody appended, so an error would last.
 func usable(der []byte) bool {
-	switch key, _ := x509.ParsePKIXPublicKey(der); key := key.(type) {
-	case *ecdsa.PublicKey:
-		return key.Curve.Params().BitSize >= 256
-	case *rsa.PublicKey:
-		return key.N.BitLen() >= 2048
-	}
-	return false
+	key, err := x509.ParsePKIXPublicKey(der)
+	return err == nil && identity.CheckJWTKey(key) == nil
 }
 
 // has reports whether SPIRE's bundle has a key of ours.

@@ -122,6 +122,7 @@ type published struct {
 	signedAt time.Time
 	// defaultTTL is default_x509_svid_ttl, which the API does not show, but which the server's own SVID has.
 	defaultTTL time.Duration
+	ignored    []string // which keys merge has skipped, and why
 }
 
 func (c *spire) bundle(ctx context.Context) (*published, error) {
@@ -134,7 +135,7 @@ func (c *spire) bundle(ctx context.Context) (*published, error) {
 			identity.ErrPrecondition, c.address, b.TrustDomain, td)
 	}
 	leaf := c.leaf.Load()
-	return &published{b, leaf.NotBefore, leaf.NotAfter.Sub(leaf.NotBefore)}, nil
+	return &published{Bundle: b, signedAt: leaf.NotBefore, defaultTTL: leaf.NotAfter.Sub(leaf.NotBefore)}, nil
 }
 
 // give appends keys to SPIRE's bundle. A JWT key needs its expiry: without one, SPIRE prunes it as expired.

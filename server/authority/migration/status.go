@@ -24,7 +24,7 @@ func (s *Service) GetMigration(ctx context.Context, req *adminv1.GetMigrationReq
 	if !stored.Active() {
 		return s.status(stored, nil, nil, now), nil
 	}
-	current, err := s.checkLink(ctx, stored)
+	current, ignored, err := s.checkLink(ctx, stored)
 	if err != nil {
 		return s.status(stored, nil, err, now), nil
 	}
@@ -37,6 +37,7 @@ func (s *Service) GetMigration(ctx context.Context, req *adminv1.GetMigrationReq
 		out = s.status(m, u, nil, now)
 		out.Notes = append(out.Notes, s.agentNotes(ctx)...)
 	}
+	out.Notes = append(out.Notes, ignored...)
 	if !current {
 		out.Ready, out.Problem = false, strings.Join(s.Troubles(), "")
 	}
@@ -44,20 +45,21 @@ func (s *Service) GetMigration(ctx context.Context, req *adminv1.GetMigrationReq
 }
 
 // checkLink fails unless this member can exchange keys with SPIRE. current says that the record has SPIRE's keys, and
-// SPIRE has ours. Its cost does not depend on SPIRE's size.
-func (s *Service) checkLink(ctx context.Context, stored *identity.Migration) (current bool, err error) {
+// SPIRE has ours. ignored says which keys of SPIRE are skipped. Its cost does not depend on SPIRE's size.
+func (s *Service) checkLink(ctx context.Context,
+	stored *identity.Migration) (current bool, ignored []string, err error) {
 	theirs, err := s.readBundle(ctx, stored)
 	if err != nil {
-		return false, err
+		return false, nil, err
 	}
 	m, missing, err := s.merge(stored, theirs)
 	if err != nil {
-		return false, err
+		return false, nil, err
 	}
 	if err := s.asAdmin(ctx, stored, func(c *spire) error { return c.checkAdmin(ctx) }); err != nil {
-		return false, err
+		return false, nil, err
 	}
-	return len(missing) == 0 && sameRecord(stored, m), nil
+	return len(missing) == 0 && sameRecord(stored, m), theirs.ignored, nil
 }
 
 // status describes a record. u is nil if there is a problem, or if SPIRE was not asked what uses it.
@@ -87,6 +89,9 @@ func (s *Service) status(m *identity.Migration, u *usage, problem error, now tim
 	}
 	if !m.Active() {
 		return out
+	}
+	if held := m.HeldBack(); len(held) > 0 {
+		out.Notes = append(out.Notes, heldBack(held)+". To change that, "+publishHeldBack)
 	}
 	out.RefusedIds = slices.Concat(m.EntryAdmins, m.ConfiguredAdmins)
 	if problem != nil {
@@ -215,7 +220,14 @@ func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, s.examineTime)
 	defer cancel()
-	if _, err := s.checkLink(ctx, m); err != nil {
+	if held := m.HeldBack(); len(held) > 0 {
+		add(checks.Warning, heldBack(held), publishHeldBack)
+	}
+	_, ignored, err := s.checkLink(ctx, m)
+	for _, note := range ignored {
+		add(checks.Warning, note, "do not let SPIRE sign with such a key, because workloads here would reject its SVIDs")
+	}
+	if err != nil {
 		add(checks.Warning, "cannot exchange keys with SPIRE, so calls will fail after SPIRE's next rotation: "+
 			reason(err),
 			"restore the connection to SPIRE. If SPIRE is permanently shut down, finish the migration with --force")
@@ -223,6 +235,14 @@ func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 	}
 	add(checks.Notice, "a migration is under way, so workloads also trust SVIDs that SPIRE signs",
 		"finish the migration once all nodes have moved")
+}
+
+const publishHeldBack = "make sure that every such program accepts ML-DSA keys (docs/reference/algorithms.md), and " +
+	"repeat \"countersign migrate spire start\" with --publish-ml-dsa"
+
+func heldBack(keys []string) string {
+	return fmt.Sprintf("this cluster holds %s of SPIRE back from JWKS and bundle maps, so programs that read those "+
+		"cannot verify SVIDs that are signed with ML-DSA", prose.Count(len(keys), "ML-DSA key", "ML-DSA keys"))
 }
 
 // reason returns an error's text without the name of its kind.

@@ -52,7 +52,7 @@ func (s *Service) RunLeader(ctx context.Context) {
 // markReported marks a round's error if Examine reports a broken link. A link that works leaves it to the task.
 func (s *Service) markReported(ctx context.Context, err error) error {
 	if m := s.cfg.Store.Migration(); err != nil && m.Active() {
-		if _, broken := s.checkLink(ctx, m); broken != nil {
+		if _, _, broken := s.checkLink(ctx, m); broken != nil {
 			return task.Reported(checkName, err)
 		}
 	}

@@ -260,6 +260,9 @@ func federationDetails(req any) audit.Details {
 	if r.EndpointId != "" {
 		d = append(d, audit.Detail{Key: "endpoint_id", Value: ShortText(r.EndpointId)})
 	}
+	if r.GetPublishMlDsa() {
+		d = append(d, audit.Detail{Key: "publish_ml_dsa", Value: "true"})
+	}
 	if b := r.Bundle; b != nil && len(b.X509Authorities) <= bundlesize.MaxKeys &&
 		len(b.JwtAuthorities) <= bundlesize.MaxKeys {
 		pinned := identity.FederatedBundle{Sequence: b.Sequence, X509: b.X509Authorities, JWT: map[string][]byte{}}

@@ -116,6 +116,7 @@ var federations = Kind{
 			choices: []string{identity.ProfileSPIFFE, identity.ProfileWeb},
 		},
 		{name: "endpoint_id", spell: typed.WholeID, doc: "With https_spiffe, the SPIFFE ID of the endpoint."},
+		{name: "publish_ml_dsa", doc: "Whether programs get the partner's ML-DSA keys in JWKS and bundle maps."},
 		{name: "bundle", doc: "The partner's SPIFFE bundle, as text. It is used only while the cluster has none."},
 		managedBy,
 	},

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"countersign.io/countersign/api"
@@ -59,6 +58,9 @@ func (s *Service) putFederation(ctx context.Context, req *adminv1.PutFederationR
 		return nil, federationNotFound(f.TrustDomain)
 	case old != nil:
 		f.ManagedBy = cmp.Or(f.ManagedBy, old.ManagedBy) // omitting the manager does not remove it
+		if req.PublishMlDsa == nil {
+			f.PublishMLDSA = old.PublishMLDSA
+		}
 	}
 	f.Revision = req.Revision
 	kept, _, err := write.Commit(ctx, s.cfg.Writes, Planned{s}.Federations(), old, &f)
@@ -81,7 +83,7 @@ func (s *Service) putFederation(ctx context.Context, req *adminv1.PutFederationR
 func (s *Service) relationshipFromWire(req *adminv1.PutFederationRequest) (identity.Federation, error) {
 	f := identity.Federation{
 		TrustDomain: req.TrustDomain, URL: req.Url, Profile: req.Profile, EndpointID: req.EndpointId,
-		ManagedBy: req.ManagedBy,
+		ManagedBy: req.ManagedBy, PublishMLDSA: req.GetPublishMlDsa(),
 	}
 	if err := identity.CheckFederation(s.cfg.TrustDomain, &f); err != nil {
 		return f, err
@@ -274,6 +276,7 @@ func (s *Service) relationshipToWire(f *identity.Federation, whole bool) *adminv
 	out := &adminv1.FederationRelationship{
 		TrustDomain: f.TrustDomain, Url: f.URL, Profile: f.Profile, EndpointId: f.EndpointID,
 		CreatedAt: api.TimeToWire(f.CreatedAt), Revision: f.Revision, ManagedBy: f.ManagedBy,
+		PublishMlDsa: f.PublishMLDSA,
 	}
 	b := f.Bundle
 	if b == nil {
@@ -284,8 +287,8 @@ func (s *Service) relationshipToWire(f *identity.Federation, whole bool) *adminv
 	if b.RefreshHint > 0 {
 		out.RefreshHint = durationpb.New(b.RefreshHint)
 	}
-	if td, err := spiffeid.TrustDomainFromString(f.TrustDomain); whole && err == nil {
-		out.Bundle = api.BundleToWire(b.Bundle(td))
+	if whole {
+		out.Bundle = api.BundleToWire(f.ForWorkloads())
 	}
 	return out
 }

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"countersign.io/countersign/api"
@@ -54,27 +55,29 @@ func (s *Service) RunLeader(ctx context.Context) {
 // invalid bundle causes no write, however often a partner publishes it.
 func (s *Service) StoreBundle(ctx context.Context, f identity.Federation,
 	b *identity.Bundle) (warning string, err error) {
-	next := identity.FederatedBundle{Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT}
+	next, warnings := s.fit(f.TrustDomain, b)
 	if err := f.CheckNext(next.Sequence); err != nil {
 		return "", fmt.Errorf("%w. Do the same if that trust domain's admins confirm that it was restored from a "+
 			"snapshot", err)
 	}
 	// Any partner can publish another's public keys. Refusing a bundle for that would let one partner keep the revoked
 	// keys of another trusted, so it is only a warning, unless it points to a wrong URL.
-	warning = s.sharedWithPartner(f.TrustDomain, &next, anyPartner)
+	if shared := s.sharedWithPartner(f.TrustDomain, &next, anyPartner); shared != "" {
+		warnings = append(warnings, shared)
+	}
 	if was := f.Bundle; was != nil && was.SameKeys(&next) && was.Sequence == next.Sequence &&
 		was.RefreshHint == next.RefreshHint {
-		return warning, nil
+		return strings.Join(warnings, "; "), nil
 	}
 	wrongURL := func(other identity.Federation) bool { return f.Bundle == nil || other.URL == f.URL }
 	if err := s.checkDistinctAuthorities(f.TrustDomain, &next, wrongURL); err != nil {
 		return "", err
 	}
-	if f.Bundle != nil && f.Bundle.Sequence == next.Sequence && !sameLiveKeys(*f.Bundle, next, s.cfg.Now()) {
-		warning = fmt.Sprintf(
+	if f.Bundle != nil && f.Bundle.Sequence == next.Sequence && !sameLiveKeys(*f.Bundle, b, s.cfg.Now()) {
+		warnings = append(warnings, fmt.Sprintf(
 			"the federated trust domain changed its bundle but not its sequence number (%d), so an older bundle "+
 				"could be mistaken for a newer one",
-			next.Sequence)
+			next.Sequence))
 		s.cfg.Log.Warn("a federated bundle changed, but its sequence number did not: tell the partner's operators",
 			"trust_domain", f.TrustDomain, "sequence", next.Sequence)
 	}
@@ -92,14 +95,7 @@ func (s *Service) StoreBundle(ctx context.Context, f identity.Federation,
 	}
 	s.cfg.Log.Info("federated bundle updated", "trust_domain", f.TrustDomain, "sequence", next.Sequence,
 		"x509_authorities", len(next.X509), "jwt_authorities", len(next.JWT))
-	return warning, nil
-}
-
-// sameLiveKeys ignores expired roots, because a fetch drops them although the partner has changed nothing.
-func sameLiveKeys(a, b identity.FederatedBundle, now time.Time) bool {
-	a.X509, _, _ = identity.LiveRoots(a.X509, now)
-	b.X509, _, _ = identity.LiveRoots(b.X509, now)
-	return a.SameKeys(&b)
+	return strings.Join(warnings, "; "), nil
 }
 
 // checkDistinctAuthorities refuses a partner's bundle that contains our authority, or that of another partner that

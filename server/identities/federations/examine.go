@@ -130,7 +130,7 @@ func unreadable(st *adminv1.RefreshStatus) string {
 // ToleratedFailures is how many attempts in a row may fail before that is more than a notice.
 const ToleratedFailures = 3
 
-// ExamineRoots checks when the partners' roots expire.
+// ExamineRoots checks when the partners' roots expire, and which of their keys are held back.
 func (s *Service) ExamineRoots(_ context.Context, x *checks.Report) {
 	if !s.cfg.Federation.enabled() {
 		return
@@ -138,6 +138,7 @@ func (s *Service) ExamineRoots(_ context.Context, x *checks.Report) {
 	for _, f := range s.cfg.State.Federations() {
 		if b := s.cfg.State.Federated(f.TrustDomain); b != nil {
 			s.examinePartnerRoots(x, f.TrustDomain, b.X509)
+			examineHeldBack(x, b)
 		}
 	}
 }

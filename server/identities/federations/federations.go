@@ -40,6 +40,7 @@ type Cluster interface {
 type State interface {
 	Bundle() *identity.Bundle
 	Revision() uint64
+	Level() uint32
 	Authorities() []identity.Authority
 
 	// Federations are ordered by trust domain.

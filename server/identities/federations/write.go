@@ -55,7 +55,7 @@ func federationCall(old, next *identity.Federation) (string, any) {
 	}
 	req := &adminv1.PutFederationRequest{
 		TrustDomain: next.TrustDomain, Url: next.URL, Profile: next.Profile, EndpointId: next.EndpointID,
-		ManagedBy: next.ManagedBy,
+		ManagedBy: next.ManagedBy, PublishMlDsa: &next.PublishMLDSA,
 	}
 	if td, err := spiffeid.TrustDomainFromString(next.TrustDomain); err == nil && pinned(old, next) != nil {
 		req.Bundle = api.BundleToWire(next.Bundle.Bundle(td))
@@ -73,7 +73,14 @@ func (s *Service) planFederation(_ context.Context, r *effects.Report,
 		return write.ByKey[identity.Federation](s.cfg.State.DeleteFederation, old.TrustDomain), nil
 	}
 	f, was := *next, cmp.Or(old, &identity.Federation{})
-	f.Bundle = pinned(old, next)
+	if f.Bundle = pinned(old, next); f.Bundle != nil {
+		*f.Bundle, _ = s.fit(f.TrustDomain, f.Bundle.Bundle(spiffeid.TrustDomain{})) // the next fetch reports the rest
+	}
+	if f.PublishMLDSA && !was.PublishMLDSA {
+		r.Gain("programs get the ML-DSA keys of %s in their JWKS and bundle maps", f.TrustDomain)
+	} else if was.PublishMLDSA && !f.PublishMLDSA {
+		r.Lose("programs no longer get the ML-DSA keys of %s in their JWKS and bundle maps", f.TrustDomain)
+	}
 	if was.URL != f.URL || was.Profile != f.Profile || was.EndpointID != f.EndpointID || f.Bundle != nil {
 		r.Gain("workloads that federate with %s trust the keys that %s serves",
 			f.TrustDomain, identity.RedactURL(f.URL))

@@ -36,6 +36,8 @@ type material struct {
 	svid   *x509svid.SVID
 	x509   *x509bundle.Set
 	jwt    *jwtbundle.Set
+	// jsonRoots is x509 without the roots that are held back from bundle maps.
+	jsonRoots *x509bundle.Set
 }
 
 // content is a file's bytes.
@@ -222,7 +224,7 @@ func (f *file) password() (string, error) {
 // bundleMap writes section 5 of SPIFFE Trust Domain and Bundle. It has no JWT keys, which some gRPC libraries refuse.
 func (f *file) bundleMap(m material) ([]byte, error) {
 	domains := map[string]jose.JSONWebKeySet{}
-	for _, b := range chosen(f, m, "", m.x509.Bundles()) {
+	for _, b := range chosen(f, m, "", m.jsonRoots.Bundles()) {
 		var keys []jose.JSONWebKey
 		for _, root := range b.X509Authorities() {
 			keys = append(keys, jose.JSONWebKey{

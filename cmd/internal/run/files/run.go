@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/bundle/jwtbundle"
+	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
 	"github.com/spiffe/go-spiffe/v2/svid/jwtsvid"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 	"google.golang.org/grpc/codes"
@@ -33,6 +34,8 @@ import (
 // Client is the Workload API. The watches MUST reconnect by themselves, and return when their context ends.
 type Client interface {
 	WatchX509Context(context.Context, workloadapi.X509ContextWatcher) error
+	// WatchX509Bundles MUST ask with api.JSONRootsOnly.
+	WatchX509Bundles(context.Context, workloadapi.X509BundleWatcher) error
 	WatchJWTBundles(context.Context, workloadapi.JWTBundleWatcher) error
 	FetchJWTSVID(context.Context, jwtsvid.Params) (*jwtsvid.SVID, error)
 }
@@ -100,6 +103,9 @@ func (r *runner) run(ctx context.Context) error {
 	if slices.ContainsFunc(r.Folders, func(d folder) bool { return d.needsJWTBundles() || d.hasTokens() && !r.Once }) {
 		background.Go(func() { stop(errors.Join(errGaveUp, r.feed.client.WatchJWTBundles(ctx, r.feed))) })
 	}
+	if slices.ContainsFunc(r.Folders, func(d folder) bool { return d.hasBundleMap() }) {
+		background.Go(func() { stop(errors.Join(errGaveUp, r.feed.client.WatchX509Bundles(ctx, r.feed))) })
+	}
 
 	// A directory that cannot be written holds up no other, so the command gives up only if none of them can.
 	cannotStart := func() {
@@ -152,6 +158,10 @@ func (d *folder) needsJWTBundles() bool {
 	return slices.ContainsFunc(d.Files, func(f file) bool { return f.isJWTBundle() })
 }
 
+func (d *folder) hasBundleMap() bool {
+	return slices.ContainsFunc(d.Files, func(f file) bool { return f.Format == "bundle_map" })
+}
+
 func (d *folder) hasTokens() bool {
 	return slices.ContainsFunc(d.Files, func(f file) bool { return f.Format == "jwt" })
 }
@@ -200,10 +210,11 @@ type feed struct {
 	log    *slog.Logger
 	wake   []retry.Signal
 
-	mu   sync.Mutex
-	x509 *workloadapi.X509Context // nil before the first answer, and after a denial
-	jwt  *jwtbundle.Set
-	err  error // why x509 is nil
+	mu        sync.Mutex
+	x509      *workloadapi.X509Context // nil before the first answer, and after a denial
+	jwt       *jwtbundle.Set
+	jsonRoots *x509bundle.Set
+	err       error // why x509 is nil
 }
 
 func (f *feed) change(apply func()) {
@@ -217,6 +228,7 @@ func (f *feed) change(apply func()) {
 
 func (f *feed) OnX509ContextUpdate(x *workloadapi.X509Context) { f.change(func() { f.x509 = x }) }
 func (f *feed) OnJWTBundlesUpdate(s *jwtbundle.Set)            { f.change(func() { f.jwt = s }) }
+func (f *feed) OnX509BundlesUpdate(s *x509bundle.Set)          { f.change(func() { f.jsonRoots = s }) }
 
 // OnX509ContextWatchError tells a denial from an agent that is away. Only a denial ends the identity.
 func (f *feed) OnX509ContextWatchError(err error) {
@@ -227,7 +239,8 @@ func (f *feed) OnX509ContextWatchError(err error) {
 	}
 }
 
-func (f *feed) OnJWTBundlesWatchError(err error) { f.report(err) }
+func (f *feed) OnJWTBundlesWatchError(err error)  { f.report(err) }
+func (f *feed) OnX509BundlesWatchError(err error) { f.report(err) }
 
 // report logs err, unless it only says that this command is ending.
 func (f *feed) report(err error) bool {
@@ -246,8 +259,9 @@ func (f *feed) material(d *folder) (material, error) {
 		return material{}, f.err
 	case f.x509 != nil:
 		svid, err := d.choose(f.x509.SVIDs)
-		if err != nil || f.jwt != nil || !d.needsJWTBundles() {
-			return material{answer: f.x509, svid: svid, x509: f.x509.Bundles, jwt: f.jwt}, err
+		waits := (f.jwt == nil && d.needsJWTBundles()) || (f.jsonRoots == nil && d.hasBundleMap())
+		if err != nil || !waits {
+			return material{answer: f.x509, svid: svid, x509: f.x509.Bundles, jwt: f.jwt, jsonRoots: f.jsonRoots}, err
 		}
 	}
 	return material{}, fmt.Errorf("%w: %w", identity.ErrUnavailable, errWaiting)

@@ -66,6 +66,10 @@ func (r *rig) WatchX509Context(ctx context.Context, _ workloadapi.X509ContextWat
 	return ctx.Err()
 }
 
+func (r *rig) WatchX509Bundles(ctx context.Context, _ workloadapi.X509BundleWatcher) error {
+	return r.WatchX509Context(ctx, nil)
+}
+
 func (r *rig) WatchJWTBundles(ctx context.Context, _ workloadapi.JWTBundleWatcher) error {
 	r.watchesJWT.Store(true)
 	return r.WatchX509Context(ctx, nil)
@@ -116,6 +120,7 @@ func (r *rig) issue(key crypto.Signer, partners ...string) {
 	for _, td := range append(partners, "example.org") {
 		x.Bundles.Add(x509bundle.FromX509Authorities(spiffeid.RequireTrustDomainFromString(td), certificate(ecKey())))
 	}
+	r.feed.OnX509BundlesUpdate(x.Bundles)
 	r.feed.OnX509ContextUpdate(x)
 }
 
