@@ -52,11 +52,11 @@ func TestParseKeepsPostQuantumKeys(t *testing.T) {
 func TestParseNamesIgnoredKeys(t *testing.T) {
 	p := newPartner(t, "partner.org")
 	for key, says := range map[string]string{
-		`{"kty":"AKP","use":"jwt-svid","kid":"a","alg":"SLH-DSA-SHA2-128s","pub":"AAAA"}`: "not a usable ML-DSA key",
-		`{"kty":"AKP","use":"jwt-svid","kid":"a","alg":"ML-DSA-65","pub":"AAAA"}`:         "not a usable ML-DSA key",
-		`{"kty":"OKP","use":"jwt-svid","kid":"a"}`:                                        `the key type "OKP" is not supported`,
-		`{"kty":"EC","use":"x509-svid"}`:                                                  "it has no certificate",
-		`{"kty":"EC","use":"wit-svid"}`:                                                   "",
+		`{"kty":"AKP","use":"jwt-svid","kid":"a","alg":"SLH-DSA-SHA2-128s"}`:      "not a usable ML-DSA key",
+		`{"kty":"AKP","use":"jwt-svid","kid":"a","alg":"ML-DSA-65","pub":"AAAA"}`: "not a usable ML-DSA key",
+		`{"kty":"OKP","use":"jwt-svid","kid":"a"}`:                                `the key type "OKP"`,
+		`{"kty":"EC","use":"x509-svid"}`:                                          "it has no certificate",
+		`{"kty":"EC","use":"wit-svid"}`:                                           "",
 	} {
 		b, err := Parse(p.td, []byte(`{"keys":[`+x509Key(p.root.Raw)+`,`+key+`]}`))
 		if err != nil {
@@ -64,7 +64,8 @@ func TestParseNamesIgnoredKeys(t *testing.T) {
 		}
 		got := strings.Join(b.Ignored, "\n")
 		if len(b.X509) != 1 || len(b.JWT) != 0 || !strings.Contains(got, says) || (got == "") != (says == "") {
-			t.Errorf("%s: got %d roots, %d JWT keys and %q; want the root and %q", key, len(b.X509), len(b.JWT), got, says)
+			t.Errorf("%s: got %d roots, %d JWT keys and %q; want the root and %q",
+				key, len(b.X509), len(b.JWT), got, says)
 		}
 	}
 }

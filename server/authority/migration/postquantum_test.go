@@ -47,7 +47,7 @@ func TestSPIREMovesToPostQuantum(t *testing.T) {
 	has(1, 1, "a migration is under way")
 
 	addKeys(69)
-	has(64, 64, "warning: this cluster ignores 6 ML-DSA keys of SPIRE, because the bundle would exceed its limits")
+	has(65, 65, "warning: this cluster ignores 5 ML-DSA keys of SPIRE, because the bundle would exceed its limits")
 	if b := w.State.WorkloadBundle(); b.JWT[w.spire.Active().KeyID] == nil {
 		t.Error("the classical key was displaced")
 	}

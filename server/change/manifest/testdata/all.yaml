@@ -67,6 +67,7 @@ federations:
   - trust_domain: partner.org
     url: https://spiffe.partner.org:8443
     profile: https_spiffe
+    publish_ml_dsa: true
     endpoint_id: spiffe://partner.org/bundle
     bundle: |
       {"spiffe_sequence": 3, "spiffe_refresh_hint": 300, "keys": [{"use": "x509-svid", "kty": "EC", "crv": "P-256",
