@@ -7,6 +7,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/duration"
 	"countersign.io/countersign/internal/parse/typed"
 )
@@ -42,7 +43,7 @@ func spell(path, s string) string {
 	case "attest.cloud.platform":
 		return choose("aws", "gcp", "azure")
 	case "key_type":
-		return choose("ec-p256", "ec-p384", "ed25519", "rsa-2048")
+		return choose(identity.WorkloadAlgorithms()...)
 	case "kubernetes.mesh.pull_policy", "pull_policy":
 		return choose("Always", "IfNotPresent", "Never")
 	case "state_dir", "key_file":

@@ -22,7 +22,8 @@ func (s *Service) fit(td string, b *identity.Bundle) (_ identity.FederatedBundle
 		warnings = append(warnings, fmt.Sprintf("%d keys are ignored. For example, %s", n, b.Ignored[0]))
 	}
 
-	limit, free, level := bundlesize.Largest(), bundlesize.MaxTotal, s.cfg.State.Level()
+	limit, level := bundlesize.Largest(), s.cfg.State.Level()
+	free := bundlesize.TotalBeside(s.cfg.State.Authorities())
 	for _, other := range s.cfg.State.Federations() {
 		if other.TrustDomain != td {
 			free -= bundlesize.Share(&other)
