@@ -77,10 +77,10 @@ func (s *Server) declaredChecks() checks.List {
 	return all
 }
 
-func (s *Server) checks() []checks.Runnable { return s.declaredChecks().Runnable() }
+func (s *Server) checks() []checks.Runnable { return s.declaredChecks().Runnable(s.cfg.State.Agent) }
 
 func (s *Server) checksForOtherMember() []checks.Runnable {
-	return s.declaredChecks().ForOtherMember().Runnable()
+	return s.declaredChecks().ForOtherMember().Runnable(s.cfg.State.Agent)
 }
 
 // examineRenewals answers another member. The member that was asked reports its own failures with the databases, so

@@ -68,8 +68,9 @@ func (c Check) only(t target) []Part {
 	return slices.DeleteFunc(slices.Clone(c.parts), func(p Part) bool { return p.examines&t == 0 })
 }
 
-func (c Check) run(ctx context.Context, x *Report) {
-	if _, limited := scope.From(ctx); !limited {
+func (c Check) run(ctx context.Context, x *Report, agents scope.FindAgent) {
+	set, limited := scope.From(ctx)
+	if !limited {
 		for _, p := range c.parts {
 			p.run(ctx, x)
 		}
@@ -79,18 +80,18 @@ func (c Check) run(ctx context.Context, x *Report) {
 		ForScope(ctx, x, p.run)
 	}
 	for _, f := range x.Findings {
-		hideAgents(f)
+		hideAgents(f, set, agents)
 	}
 }
 
 // agentID matches the SPIFFE ID of an agent, without the period that may end the sentence.
 var agentID = regexp.MustCompile(`spiffe://[\w.-]+/` + identity.ReservedPath + `/agent/[\w./-]*[\w-]`)
 
-// hideAgents removes the agents' IDs from a finding for a scoped admin, so that no check's author has to think of it.
-// A check makes an agent the subject only for an admin who may list it, so that ID stays.
-func hideAgents(f *adminv1.Finding) {
+// hideAgents removes the IDs of other teams' agents from a finding for a scoped admin, so that no check's author has to
+// think of it.
+func hideAgents(f *adminv1.Finding, set scope.Set, agents scope.FindAgent) {
 	hide := func(id string) string {
-		if id == f.Subject.GetKey() {
+		if set.SeesAgent(agents, id) {
 			return id
 		}
 		return "(name hidden)"
@@ -134,9 +135,10 @@ func (l List) DropNotices(names ...string) {
 }
 
 // Runnable converts the checks to the type that the services take.
-func (l List) Runnable() (all []Runnable) {
+func (l List) Runnable(agents scope.FindAgent) (all []Runnable) {
 	for _, c := range l {
-		all = append(all, Runnable{Name: c.name, Run: c.run, AtEveryMember: len(c.only(member)) > 0})
+		run := func(ctx context.Context, x *Report) { c.run(ctx, x, agents) }
+		all = append(all, Runnable{Name: c.name, Run: run, AtEveryMember: len(c.only(member)) > 0})
 	}
 	return all
 }

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/calls/authn/scope"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
@@ -30,7 +31,7 @@ func TestWhoRunsWhichPart(t *testing.T) {
 	want := func(ctx context.Context, l List, want string) {
 		t.Helper()
 		var got []string
-		for _, c := range l.Runnable() {
+		for _, c := range l.Runnable(nil) {
 			var x Report
 			c.Run(ctx, &x)
 			for _, f := range x.Findings {
@@ -49,7 +50,7 @@ func TestWhoRunsWhichPart(t *testing.T) {
 	}
 }
 
-func TestTeamIsNotToldAnAgentsID(t *testing.T) {
+func TestTeamIsToldOnlyOfItsOwnAgents(t *testing.T) {
 	const agent = "spiffe://example.org/countersign/agent/kube/main/node-1.example.org"
 	const text = "spiffe://example.org/agent/web needs " + agent + ". "
 	c := New("entries", OfRecords(func(ctx context.Context, x *Report) {
@@ -58,14 +59,19 @@ func TestTeamIsNotToldAnAgentsID(t *testing.T) {
 			Command: "countersign agent show " + agent,
 		})
 	}))
-	var admin, team Report
-	c.run(t.Context(), &admin)
-	c.run(scope.With(t.Context(), scope.Set{}), &team)
-	if f := admin.Findings[0]; f.What != text || f.Command == "" {
-		t.Errorf("an admin without a scope got %v, want the whole finding", f)
+	label := []identity.Selector{"agent:label:team:shop"}
+	find := func(id string) (*identity.Agent, bool) { return &identity.Agent{Selectors: label}, id == agent }
+	var admin, owner, team Report
+	c.run(t.Context(), &admin, find)
+	c.run(scope.With(t.Context(), scope.Set{{Selectors: label}}), &owner, find)
+	c.run(scope.With(t.Context(), scope.Set{{Selectors: []identity.Selector{"agent:label:team:pay"}}}), &team, find)
+	for who, f := range map[string]Report{"an admin without a scope": admin, "the agent's team": owner} {
+		if got := f.Findings[0]; got.What != text || got.Command == "" {
+			t.Errorf("%s got %v, want the whole finding", who, got)
+		}
 	}
 	const want = "spiffe://example.org/agent/web needs (name hidden). "
 	if f := team.Findings[0]; f.What != want || f.Todo != want || f.Command != "" {
-		t.Errorf("the team got %v, want the text %q and no command", f, want)
+		t.Errorf("another team got %v, want the text %q and no command", f, want)
 	}
 }

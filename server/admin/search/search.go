@@ -32,10 +32,7 @@ func (s *Service) Search(ctx context.Context, req *adminv1.SearchRequest) (*admi
 		q.group("entry"), q.group("secret")
 	if set, limited := scope.From(ctx); limited {
 		ids.sees, secrets.sees = set.HasID, set.HasSecret
-		agents.sees = func(id string) bool {
-			a, ok := s.cfg.State.Agent(id)
-			return ok && set.HasAgent(a.Selectors)
-		}
+		agents.sees = func(id string) bool { return set.SeesAgent(s.cfg.State.Agent, id) }
 		services.sees = func(name string) bool { return seesService(set, name) }
 	}
 	s.searchEntries(q, ids, entries)

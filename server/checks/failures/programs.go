@@ -194,7 +194,7 @@ func (r reader) describeReport(h *harm) wording {
 	}
 
 	who := "the workload"
-	if h.agent != "" && !r.limited {
+	if h.agent != "" { // package checks hides another team's agent
 		who += " on the node of agent " + h.agent
 	}
 	out := wording{

@@ -84,7 +84,7 @@ func TestReadableStaysWithinTheScope(t *testing.T) {
 	f := &findings{
 		record: &revocation.Record{ID: web}, history: &history{seen: true}, readable: []string{"pay/a", "shop/a"},
 	}
-	f.restrictTo(scope.Set{&identity.Scope{Name: "shop", Secrets: []string{"shop/"}}})
+	f.restrictTo(scope.Set{&identity.Scope{Name: "shop", Secrets: []string{"shop/"}}}, nil)
 	got, warnings := f.toWire().ReadableSecrets, strings.Join(f.warnings(), "\n")
 	if !slices.Equal(got, []string{"shop/a"}) || !strings.Contains(warnings, "1 secret outside your scopes may have") {
 		t.Errorf("the team is told of %q and warned of %q, want its own secret and a count of the others",

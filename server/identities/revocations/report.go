@@ -1,6 +1,7 @@
 package revocations
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -24,7 +25,7 @@ const (
 func (s *Service) report(ctx context.Context, r *revocation.Record) (*adminv1.RevocationReport, []string) {
 	f := s.investigate(ctx, r)
 	if set, limited := scope.From(ctx); limited {
-		f.restrictTo(set)
+		f.restrictTo(set, s.cfg.State.Agent)
 	}
 	return f.toWire(), f.warnings()
 }
@@ -87,8 +88,11 @@ func (s *Service) investigate(ctx context.Context, r *revocation.Record) *findin
 
 // restrictTo removes the names that a scoped caller may not learn, because they belong to other scopes or to the
 // infrastructure. The caller still learns that something is left to do, and so can tell a cluster-wide operator.
-func (f *findings) restrictTo(set scope.Set) {
-	f.enforcers.Behind, f.outsiders = nil, nil
+func (f *findings) restrictTo(set scope.Set, agents scope.FindAgent) {
+	f.enforcers.Behind = slices.DeleteFunc(f.enforcers.Behind, func(l livesvids.Laggard) bool {
+		return !set.SeesAgent(agents, cmp.Or(l.Agent, l.Name))
+	})
+	f.outsiders = nil
 	f.hiddenIDs, f.sameKey = len(f.sameKey), nil
 
 	f.exposed.secrets, f.hiddenSecrets = secretsWithin(set, f.exposed.secrets)

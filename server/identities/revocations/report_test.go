@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/authority/rollout"
@@ -13,18 +14,28 @@ import (
 
 func TestScopedReportNamesNothingOutside(t *testing.T) {
 	f := &findings{
-		record:      &revocation.Record{ID: "spiffe://example.org/shop"},
-		history:     &history{seen: true},
-		enforcers:   livesvids.Enforcers{Behind: []livesvids.Laggard{{Name: "private-agent"}}},
+		record:  &revocation.Record{ID: "spiffe://example.org/shop"},
+		history: &history{seen: true},
+		enforcers: livesvids.Enforcers{Behind: []livesvids.Laggard{
+			{Name: "private-agent"}, {Name: "a-proxy", Agent: "private-agent"}, {Name: "private-sidecar"},
+			{Name: "shop-agent"}, {Name: "shop-proxy", Agent: "shop-agent"},
+		}},
 		downstreams: []rollout.Status{{Holder: rollout.Holder{Name: "private-cluster"}}},
 		outsiders:   []rollout.Status{{Holder: rollout.Holder{Name: "private-partner"}}},
 		exposed:     exposure{secrets: []string{"private-key", "shop/key"}},
 		sameKey:     []string{"private-id"},
 	}
-	if got := fmt.Sprint(f.toWire(), f.warnings()); strings.Count(got, "private-") != 5 {
-		t.Errorf("the whole report is %s, want all 5 private names", got)
+	if got := fmt.Sprint(f.toWire(), f.warnings()); strings.Count(got, "private-") != 7 {
+		t.Errorf("the whole report is %s, want all 7 private names", got)
 	}
-	f.restrictTo(scope.Set{{Secrets: []string{"shop/"}}})
+	find := func(id string) (*identity.Agent, bool) {
+		team, isAgent := strings.CutSuffix(id, "-agent")
+		return &identity.Agent{Selectors: []identity.Selector{identity.Selector("agent:label:team:" + team)}}, isAgent
+	}
+	f.restrictTo(scope.Set{{Secrets: []string{"shop/"}, Selectors: []identity.Selector{"agent:label:team:shop"}}}, find)
+	if len(f.enforcers.Behind) != 2 {
+		t.Errorf("the team is told of %v, want its own agent and that agent's proxy", f.enforcers.Behind)
+	}
 	got := fmt.Sprint(f.toWire(), f.warnings())
 	for _, want := range []string{"shop/key", "1 of 1", "other IDs", "1 secret outside your scopes"} {
 		if !strings.Contains(got, want) || strings.Contains(got, "private-") {

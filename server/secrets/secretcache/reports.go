@@ -14,7 +14,6 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/calls/authn/scope"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/checks"
@@ -41,20 +40,7 @@ func Holder(id, agent string) string {
 	if agent == "" {
 		return id
 	}
-	return id + atAgent + agent
-}
-
-// atAgent separates the parts of a holder, also in the reports of other releases. A SPIFFE ID has no spaces.
-const atAgent = " at agent "
-
-// withoutAgent returns the report for a scoped admin, who may not learn the names of agents.
-func withoutAgent(r *memberv1.CopyReport) *memberv1.CopyReport {
-	id, agent, found := strings.Cut(r.Holder, atAgent)
-	if !found {
-		return r
-	}
-	detail := strings.ReplaceAll(r.Detail, agent, "(name hidden)")
-	return &memberv1.CopyReport{Name: r.Name, Holder: id, Lost: r.Lost, Detail: detail}
+	return id + " at agent " + agent
 }
 
 func (s *Service) note(r *memberv1.CopyReport) {
@@ -118,19 +104,16 @@ func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 	for _, keys := range []bool{true, false} {
 		for _, name := range names {
 			if secret.Reserved(name) == keys {
-				checks.About(ctx, x, checks.Secret(name), func() { addFinding(ctx, x, byName[name]) })
+				checks.About(ctx, x, checks.Secret(name), func() { addFinding(x, byName[name]) })
 			}
 		}
 	}
 }
 
-func addFinding(ctx context.Context, x *checks.Report, all []*memberv1.CopyReport) {
+func addFinding(x *checks.Report, all []*memberv1.CopyReport) {
 	r := slices.MinFunc(all, func(a, b *memberv1.CopyReport) int {
 		return cmp.Or(cmp.Compare(a.Detail, b.Detail), cmp.Compare(a.Holder, b.Holder))
 	})
-	if _, limited := scope.From(ctx); limited {
-		r = withoutAgent(r)
-	}
 	holders := r.Holder
 	if len(all) > 1 {
 		holders = fmt.Sprintf("%s and %d more", r.Holder, len(all)-1)

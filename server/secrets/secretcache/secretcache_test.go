@@ -170,12 +170,20 @@ func TestCheckSaysWhyACopyStays(t *testing.T) {
 	w.wantFinding("")
 }
 
-func TestTeamSeesItsSecretWithoutTheAgent(t *testing.T) {
+func TestTeamSeesItsSecretWithOnlyItsOwnAgent(t *testing.T) {
 	const agent = "spiffe://example.org/countersign/agent/join/host"
 	all := []*memberv1.CopyReport{{Name: "shop/db", Holder: Holder("web", agent), Detail: agent + " lacks a field"}}
-	for ctx, want := range map[context.Context]bool{t.Context(): true, scope.With(t.Context(), scope.Set{}): false} {
+	check := checks.List{checks.New("secrets", checks.OfRecords(func(ctx context.Context, x *checks.Report) {
+		checks.About(ctx, x, checks.Secret("shop/db"), func() { addFinding(x, all) })
+	}))}
+	shop := scope.Set{{Secrets: []string{"shop/"}, Selectors: []identity.Selector{"agent:label:team:shop"}}}
+
+	for label, want := range map[identity.Selector]bool{"agent:label:team:shop": true, "agent:label:team:pay": false} {
+		find := func(string) (*identity.Agent, bool) {
+			return &identity.Agent{Selectors: []identity.Selector{label}}, true
+		}
 		var x checks.Report
-		addFinding(ctx, &x, all)
+		check.Runnable(find)[0].Run(scope.With(t.Context(), shop), &x)
 		if got := x.Findings[0].What; strings.Contains(got, agent) != want || !strings.Contains(got, "by web") {
 			t.Errorf("got %q, want the workload, and the agent: %t", got, want)
 		}

@@ -33,6 +33,15 @@ func (set Set) HasAgent(sel []identity.Selector) bool {
 	}))
 }
 
+// FindAgent returns the registered agent with an ID.
+type FindAgent func(id string) (*identity.Agent, bool)
+
+// SeesAgent is HasAgent for an agent's ID. An agent that is no longer registered is of no scope.
+func (set Set) SeesAgent(find FindAgent, id string) bool {
+	a, ok := find(id)
+	return ok && set.HasAgent(a.Selectors)
+}
+
 // HasName reports whether one of the scopes has the name.
 func (set Set) HasName(name string) bool {
 	return slices.ContainsFunc(set, func(s *identity.Scope) bool { return s.Name == name })
