@@ -33,7 +33,11 @@ func (r running) AgentStatus(string) livesvids.AgentStatus {
 }
 
 // newCluster returns members a and b, of which b has seven workloads. Member old lacks the service, and mute hangs.
-func newCluster(t *testing.T) (answering []*Service) {
+func newCluster(t *testing.T) []*Service {
+	return newClusterOf(t, func(s *Service) memberv1.GatherServer { return s })
+}
+
+func newClusterOf(t *testing.T, serve func(*Service) memberv1.GatherServer) (answering []*Service) {
 	members := []peers.MemberStatus{{ID: "a"}, {ID: "b"}, {ID: "old"}, {ID: "mute"}}
 	ports := map[string]*bufconn.Listener{"mute": bufconn.Listen(1 << 16)}
 	cluster := &peers.Cluster{
@@ -62,7 +66,7 @@ func newCluster(t *testing.T) (answering []*Service) {
 					}
 				},
 			})
-			memberv1.RegisterGatherServer(g, s)
+			memberv1.RegisterGatherServer(g, serve(s))
 			answering = append(answering, s)
 		}
 		go func() { _ = g.Serve(port) }()
@@ -171,6 +175,34 @@ func TestCallLearnsWhoIsDead(t *testing.T) {
 		}
 		if took := time.Since(began); took != time.Second {
 			t.Errorf("three questions took %v, want one wait of 1s", took)
+		}
+	})
+}
+
+// ignoresScopes answers as a member of 0.11.0 does.
+type ignoresScopes struct{ *Service }
+
+func (s ignoresScopes) OwnFindings(_ *memberv1.OwnFindingsRequest,
+	stream grpc.ServerStreamingServer[memberv1.CheckFindings]) error {
+	return s.Service.OwnFindings(&memberv1.OwnFindingsRequest{}, stream)
+}
+
+func TestTeamGetsNothingFromAMemberThatIgnoresScopes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newClusterOf(t, func(s *Service) memberv1.GatherServer { return ignoresScopes{s} })[0]
+		whole := &checks.Report{Check: "members"}
+		a.AskOthers(t.Context()).AddTo(whole)
+		if len(whole.Findings) != 2 {
+			t.Errorf("an admin without a scope found %v, want both findings of b", whole.Findings)
+		}
+
+		found := a.AskOthers(scope.With(t.Context(), scope.Set{{Name: "shop"}}))
+		x := &checks.Report{}
+		for _, x.Check = range []string{"members", "refused-workloads"} {
+			found.AddTo(x)
+		}
+		if len(x.Findings) != 1 || !strings.HasSuffix(x.Findings[0].What, ": b, mute, old") {
+			t.Errorf("the team found %v, want only the notice that names b too", x.Findings)
 		}
 	})
 }

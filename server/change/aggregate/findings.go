@@ -79,7 +79,10 @@ func (s *Service) OwnFindings(req *memberv1.OwnFindingsRequest,
 		ctx = scope.With(ctx, set)
 	}
 
-	own := s.renewDependencies(ctx)
+	var own <-chan dependencies.List
+	if !limited { // a team is not told of the members' troubles, and must not wait for their tests
+		own = s.renewDependencies(ctx)
+	}
 	for _, c := range s.cfg.Checks() {
 		if !c.AtEveryMember {
 			continue
@@ -94,10 +97,10 @@ func (s *Service) OwnFindings(req *memberv1.OwnFindingsRequest,
 			return err
 		}
 	}
+	if limited {
+		return nil
+	}
 	for _, part := range (<-own).Parts() {
-		if limited { // a team is not told of the members' troubles
-			break
-		}
 		if err := stream.Send(part); err != nil {
 			return err
 		}
