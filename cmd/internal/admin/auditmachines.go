@@ -24,8 +24,8 @@ type machineSearch struct {
 	local bool // only one member's log is read
 }
 
-// doubts returns warnings for a query that has ended. A question to the member that fails gives no warning, because a
-// role in a scope may not ask about agents.
+// doubts returns warnings for a query that has ended. A question to the member that fails gives no warning. A role in a
+// scope lists only its own agents, so a name that it does not find may be another team's.
 func (s machineSearch) doubts(ctx context.Context, q *adminv1.AuditQuery, found bool) (warnings []string) {
 	if found && q.Tail > 0 { // a look at the newest records must not read the whole log
 		return nil
@@ -60,9 +60,9 @@ func (s machineSearch) doubts(ctx context.Context, q *adminv1.AuditQuery, found 
 		if len(ids) > 0 {
 			warnings = append(warnings, formerAgentWarnings(f.flag, f.text, ids)...)
 		} else if !found && !registered && s.matchesNothing(ctx, f.alone) {
-			warnings = append(warnings, fmt.Sprintf("%s %.200q matches no registered agent and no record. If the "+
-				"node was evicted, search by its agent ID. To list the evictions, run: `countersign audit query "+
-				"--action admin.evict_agent,agent.forget`", f.flag, f.text))
+			warnings = append(warnings, fmt.Sprintf("%s %.200q matches no registered agent and no record that you "+
+				"may see. If the node was evicted, search by its agent ID. To list the evictions, run: `countersign "+
+				"audit query --action admin.evict_agent,agent.forget`", f.flag, f.text))
 		}
 	}
 	return warnings
