@@ -152,8 +152,10 @@ func (o outcome) mayBeRefused(refusal string) bool {
 		return true
 	}
 	for _, a := range o.before.denied {
-		// A deny must follow its workloads to a new ID, even if nothing is allowed yet.
-		escapes := o.after.decides[a] && len(o.after.denies(a)) == 0
+		// A deny must follow its workloads to a new ID, even if nothing is allowed yet. One that expires
+		// does not stand in for one that lasts, even if the new ID expires with it.
+		endsSooner := o.before.deniesForGood(a) && !o.after.deniesForGood(a)
+		escapes := o.after.decides[a] && (len(o.after.denies(a)) == 0 || endsSooner)
 		if escapes && o.givesIDs() && !strings.Contains(refusal, "deny-lifted") {
 			return true
 		}
@@ -203,6 +205,14 @@ func (s *state) denies(a access) (keys []string) {
 		}
 	}
 	return keys
+}
+
+// deniesForGood reports whether a deny without an expiry covers an access.
+func (s *state) deniesForGood(a access) bool {
+	return slices.ContainsFunc(s.denies(a), func(key string) bool {
+		r, isRule := s.records[key].(*identity.Intention)
+		return !isRule || r.ExpiresAt.IsZero()
+	})
 }
 
 // covers reports whether an intention or a policy is about an access. A call goes by each end's first ID, and a secret

@@ -135,7 +135,10 @@ func (m *Model) Try(c Change) bool {
 
 // refusedNames returns the names with which a refusal says that it can be overridden.
 func refusedNames(refusal error) []string {
-	_, list, _ := strings.Cut(refusal.Error(), "accept: [")
+	_, list, inFile := strings.Cut(refusal.Error(), "accept: [")
+	if !inFile {
+		_, list, _ = strings.Cut(refusal.Error(), "--accept ")
+	}
 	return slices.DeleteFunc(rulefile.WarningNames(), func(name string) bool { return !strings.Contains(list, name) })
 }
 
