@@ -12,6 +12,10 @@ import (
 // MaxCopies is how many copies one read may ask about.
 const MaxCopies = 64
 
+// UnusableVersion is the format with which an agent begins a copy's fault. Members read the version's number from it,
+// also from agents of other releases, so it must not change.
+const UnusableVersion = "version %d cannot be used"
+
 // SeedTime is how long a Kubernetes API server keeps its copy of a seed after it has decrypted it or written with it
 // (cacheTTL in k8s.io/apiserver). Reads do not extend it.
 const SeedTime = 24 * time.Hour

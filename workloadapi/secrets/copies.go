@@ -85,7 +85,7 @@ func (h *holding) admit(now State, e *entry) State {
 			"workload uses, for example in a restore from a backup. The workload keeps its current copy",
 			identity.ErrUnavailable)
 	case fault != nil && state == secretv1.CopyState_COPY_STATE_VALID:
-		h.fault = fmt.Sprintf("version %d cannot be used: %v", now.Secret.Version, fault)
+		h.fault = fmt.Sprintf(secretcopy.UnusableVersion+": %v", now.Secret.Version, fault)
 		now.Secret, now.Err = nil, fmt.Errorf("%w: the workload keeps the last good value of the secret, because %s",
 			identity.ErrUnavailable, h.fault)
 	case fault != nil:

@@ -72,10 +72,21 @@ func (s *Service) Judge(name, holder string, c *secretv1.Copy, now time.Time) (s
 	case err != nil:
 	case state == secretv1.CopyState_COPY_STATE_LOST:
 		s.note(&memberv1.CopyReport{Name: name, Holder: holder, Lost: true})
-	case state == secretv1.CopyState_COPY_STATE_VALID && c.Fault != "":
+	case state == secretv1.CopyState_COPY_STATE_VALID && c.Fault != "" && !s.isOutdated(name, c.Fault):
 		s.note(&memberv1.CopyReport{Name: name, Holder: holder, Detail: c.Fault})
 	}
 	return state, err
+}
+
+// isOutdated reports whether a fault is about a version that is no longer the newest. A holder sends its fault with the
+// very read that gets it the repaired version, and never says that the fault has ended.
+func (s *Service) isOutdated(name, fault string) bool {
+	var version uint64
+	if _, err := fmt.Sscanf(fault, secretcopy.UnusableVersion, &version); err != nil {
+		return false
+	}
+	found, err := s.cfg.State.Secret(name)
+	return err == nil && found.Newest().Number != version
 }
 
 func (s *Service) stateOf(name string, r secretcopy.Receipt) (secretv1.CopyState, error) {

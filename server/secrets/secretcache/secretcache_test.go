@@ -170,6 +170,19 @@ func TestCheckSaysWhyACopyStays(t *testing.T) {
 	w.wantFinding("")
 }
 
+func TestRepairEndsTheFindingOfAnUnusableVersion(t *testing.T) {
+	w := newWorld(t)
+	w.do("put read put")
+	w.copy.Fault = "version 2 cannot be used: no such field"
+	w.want(valid)
+	w.wantFinding("version 2 cannot be used")
+
+	w.do("put")
+	w.Apply([]identity.Change{{Secret: name}})
+	w.want(valid) // this read gets the holder version 3
+	w.wantFinding("")
+}
+
 func TestTeamSeesItsSecretWithOnlyItsOwnAgent(t *testing.T) {
 	const agent = "spiffe://example.org/countersign/agent/join/host"
 	all := []*memberv1.CopyReport{{Name: "shop/db", Holder: Holder("web", agent), Detail: agent + " lacks a field"}}

@@ -54,6 +54,10 @@ func (s *Supply) keep(ctx context.Context, states <-chan secrets.State) {
 
 // apply takes the new state of a secret. started says whether the program has its environment already.
 func (s *Supply) apply(st secrets.State, started bool) {
+	// Only the agent's own answers have Until. The end of a stream, as at its restart, is not worth a line.
+	if started && st.Secret == nil && secrets.Passing(st.Err) && !st.Until.IsZero() {
+		s.log.Warn("a secret cannot be updated", "secret", st.Name, "reason", st.Err)
+	}
 	s.env.Apply(st)
 	s.folder.Apply(st)
 	s.trackLogin(st, started)

@@ -2,6 +2,7 @@ package secrets
 
 import (
 	"errors"
+	"fmt"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -279,5 +280,21 @@ func TestFailedRemovalIsLoggedAsOneAndRetried(t *testing.T) {
 				t.Errorf("%s: got %v after the next attempt, want no file", name, err)
 			}
 		}
+	}
+}
+
+func TestLogSaysWhyASecretIsNotUpdated(t *testing.T) {
+	s, err := parse(Flags{Env: []string{"a=A"}, OnChange: "warn"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var logged strings.Builder
+	s.log = slog.New(slog.NewTextHandler(&logged, nil))
+
+	s.apply(secrets.State{Name: "a", Err: fmt.Errorf("%w: the agent restarts", identity.ErrUnavailable)}, true)
+	unusable := fmt.Errorf("%w: version 2 cannot be used", identity.ErrUnavailable)
+	s.apply(secrets.State{Name: "a", Err: unusable, Until: time.Now().Add(time.Hour)}, true)
+	if got := logged.String(); !strings.Contains(got, "version 2") || strings.Contains(got, "restarts") {
+		t.Errorf("the log is %q, want only the agent's reason", got)
 	}
 }
