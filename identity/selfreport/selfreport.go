@@ -20,6 +20,7 @@ type Cause string
 // The causes of any command. The comments say what the name of a report is.
 const (
 	Settings      Cause = "settings"       // the command, or its configuration file: it is invalid
+	Unreadable    Cause = "unreadable"     // a file that the command needs at its start
 	OtherIdentity Cause = "other-identity" // the SPIFFE ID that the settings ask for, and the process does not have
 	DiskFull      Cause = "disk-full"      // a directory
 	NotWritable   Cause = "not-writable"   // a directory: its permissions or its mount forbid the write

@@ -40,7 +40,7 @@ is YAML, as in docs/consumers/files.md, or spiffe-helper's configuration file.`,
 			defer reports.Start(cmd.Context(), cli.IsTerminal(cmd.ErrOrStderr()))()
 			c, err := runfiles.Load(path)
 			if err != nil {
-				reportSettings(reports, path)
+				reports.Note("start", reporter.OfSettings(path, err))
 				return err
 			}
 			if w.endpoint == "" && c.Endpoint != "" {

@@ -22,7 +22,6 @@ import (
 	runsecrets "countersign.io/countersign/cmd/internal/run/secrets"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/identity/selfreport"
 	"countersign.io/countersign/internal/footprint"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/proxy"
@@ -181,7 +180,7 @@ it is not found.`,
 			if err != nil {
 				if !d.on { // its agent is not running yet
 					defer p.startReports(cmd)()
-					reportSettings(p.Reports, cmd.Name())
+					p.Reports.Note("start", reporter.OfSettings(cmd.Name(), err))
 				}
 				return err
 			}
@@ -315,7 +314,7 @@ func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {
 	p.Version, p.Log, p.Settings = cmd.Root().Version, log, flagSettings(cmd.Flags())
 	s, err := runproxy.New(cmd.Context(), p.Config)
 	if errors.Is(err, identity.ErrInvalid) {
-		reportSettings(p.Reports, cmd.Name())
+		p.Reports.Note("start", reporter.OfSettings(cmd.Name(), err))
 	}
 	return s, err
 }
@@ -324,10 +323,6 @@ func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {
 func (p *proxyFlags) startReports(cmd *cobra.Command) (stop func()) {
 	p.Reports = reporter.New(func() (string, error) { return endpoint(p.endpoint) })
 	return p.Reports.Start(cmd.Context(), cli.IsTerminal(cmd.ErrOrStderr()))
-}
-
-func reportSettings(reports *reporter.Reporter, of string) {
-	reports.Note(of, reporter.Failure{Cause: selfreport.Settings, Name: of})
 }
 
 func flagLogger(cmd *cobra.Command, c config.Log) (*slog.Logger, error) {

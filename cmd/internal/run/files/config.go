@@ -87,7 +87,7 @@ func (f *file) isJWTBundle() bool      { return f.Format == "jwks" || f.Format =
 func Load(path string) (*Config, error) {
 	data, err := input.Read(path)
 	if err != nil {
-		return nil, fmt.Errorf("%w: reading the configuration: %v", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: reading the configuration: %w", identity.ErrInvalid, err)
 	}
 	if data, err = textfile.Decode(data); err != nil {
 		return nil, fmt.Errorf("%w: configuration %s: %v", identity.ErrInvalid, path, err)

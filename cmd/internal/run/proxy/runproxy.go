@@ -136,7 +136,6 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 	conf := proxy.Config{Limits: c.Limits, Log: c.Log, Tried: s.reportAttempt}
 	for _, r := range s.routes {
 		if err := r.checkSource(); err != nil {
-			s.reportOnce(selfreport.Settings, r.flag)
 			return err
 		}
 		l, err := s.bind(r)

@@ -117,8 +117,9 @@ func (r *Reporter) put(topic string, f Failure, lasts bool) {
 
 // Start reports in the background. stop sends what is left, because a supervisor may start the command again for ever.
 //
-// If somebody has stopped the command, which ends the context, or reads its error at a terminal, stop ends all failures
-// instead. The next run cannot end them, so a few restarts or typos would add up to a failure that lasts.
+// The next run cannot end these failures, so a few typos or restarts would add up to a failure that lasts. stop
+// therefore ends all of them at a terminal, and those of Note if the command was stopped, which ends the context. Those
+// of Set stay, because systemd also stops and restarts a command that has not become ready within 90 seconds.
 func (r *Reporter) Start(command context.Context, atTerminal bool) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
@@ -130,18 +131,18 @@ func (r *Reporter) Start(command context.Context, atTerminal bool) (stop func())
 	return func() {
 		cancel()
 		running.Wait()
-		if atTerminal || command.Err() != nil {
-			r.endAll()
-		}
+		r.endWhere(func(s state) bool { return atTerminal || (command.Err() != nil && !s.lasts) })
 		r.Flush()
 	}
 }
 
-func (r *Reporter) endAll() {
+func (r *Reporter) endWhere(ends func(state) bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for f := range r.failures {
-		r.end(f)
+	for f, s := range r.failures {
+		if ends(s) {
+			r.end(f)
+		}
 	}
 }
 
@@ -227,4 +228,12 @@ func CauseOfWrite(err error) selfreport.Cause {
 		return selfreport.NotWritable
 	}
 	return selfreport.Write
+}
+
+// OfSettings returns the failure to report for the error that a command or its configuration file gives at the start.
+func OfSettings(name string, err error) Failure {
+	if file, ok := errors.AsType[*fs.PathError](err); ok {
+		return Failure{Cause: selfreport.Unreadable, Name: file.Path}
+	}
+	return Failure{Cause: selfreport.Settings, Name: name}
 }

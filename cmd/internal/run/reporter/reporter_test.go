@@ -134,3 +134,14 @@ func TestOnlyAnUnattendedExitLeavesFailuresBehind(t *testing.T) {
 		})
 	}
 }
+
+func TestLastingFailureOutlivesAStartTimeout(t *testing.T) {
+	r, expect := newReporter(t)
+	r.Set("files", Failure{Cause: selfreport.DiskFull, Name: "/run/web"})
+	expect(web + ": disk-full /run/web")
+
+	command, cancel := context.WithCancel(t.Context())
+	cancel()
+	r.Start(command, false)()
+	expect(web+": disk-full /run/web", web+": disk-full /run/web") // at the exit, and by expect's own Flush
+}

@@ -2,6 +2,7 @@ package secrets
 
 import (
 	"fmt"
+	"path/filepath"
 	"testing"
 
 	"countersign.io/countersign/cmd/internal/run/reporter"
@@ -22,6 +23,19 @@ func TestCausesOfAMissingSecret(t *testing.T) {
 	} {
 		if got := failureOf(name, why); got != want {
 			t.Errorf("the error %v is reported as %+v, want %+v", why, got, want)
+		}
+	}
+}
+
+func TestUnreadableTemplateIsReportedWithItsPath(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "app.tmpl")
+	for flag, want := range map[string]reporter.Failure{
+		"CONFIG=" + path: {Cause: selfreport.Unreadable, Name: path},
+		path:             {Cause: selfreport.Settings, Name: "exec"},
+	} {
+		_, err := New(Flags{TemplateFiles: []string{flag}})
+		if got := reporter.OfSettings("exec", err); got != want {
+			t.Errorf("the error %v is reported as %+v, want %+v", err, got, want)
 		}
 	}
 }
