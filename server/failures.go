@@ -3,7 +3,6 @@ package server
 import (
 	"context"
 	"net/netip"
-	"time"
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
@@ -30,8 +29,8 @@ func (s *Server) newFailing(m *missingParts) *failures.Failing {
 	return failures.NewFailing(demand(m, failures.FailingConfig{
 		Self: c.Self, State: c.State, Cluster: c.Cluster.View(), Worked: s.recentUse,
 		HasIdentity: s.hasIdentity, HasSecret: s.hasSecret,
-		ProxySince: func(id string) time.Time { return s.push.ProxySince(id) },
-		IsWaiting:  func(ids []string, name string) bool { return s.secrets.IsWaiting(ids, name) },
+		HasProxy:  func(id string) bool { return s.push.HasProxy(id) },
+		IsWaiting: func(ids []string, name string) bool { return s.secrets.IsWaiting(ids, name) },
 	}))
 }
 

@@ -220,7 +220,6 @@ type Outcome struct {
 	Success       *Outcome_Success       `protobuf:"bytes,2,opt,name=success,proto3" json:"success,omitempty"`
 	Failures      *Outcome_Failures      `protobuf:"bytes,3,opt,name=failures,proto3" json:"failures,omitempty"`
 	Served        bool                   `protobuf:"varint,4,opt,name=served,proto3" json:"served,omitempty"` // a proxy with the SPIFFE ID in use.of is connected to this member
-	ServedSince   *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=served_since,json=servedSince,proto3" json:"served_since,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -281,13 +280,6 @@ func (x *Outcome) GetServed() bool {
 		return x.Served
 	}
 	return false
-}
-
-func (x *Outcome) GetServedSince() *timestamppb.Timestamp {
-	if x != nil {
-		return x.ServedSince
-	}
-	return nil
 }
 
 // Success is the latest one.
@@ -493,13 +485,12 @@ const file_api_member_v1_outcomes_proto_rawDesc = "" +
 	"\x02by\x18\x02 \x01(\tR\x02by\x12\x0e\n" +
 	"\x02of\x18\x03 \x01(\tR\x02of\x12\x12\n" +
 	"\x04port\x18\x04 \x01(\rR\x04port\x12\x16\n" +
-	"\x06detail\x18\x05 \x01(\tR\x06detail\"\x81\x06\n" +
+	"\x06detail\x18\x05 \x01(\tR\x06detail\"\xc2\x05\n" +
 	"\aOutcome\x12,\n" +
 	"\x03use\x18\x01 \x01(\v2\x1a.countersign.member.v1.UseR\x03use\x12@\n" +
 	"\asuccess\x18\x02 \x01(\v2&.countersign.member.v1.Outcome.SuccessR\asuccess\x12C\n" +
 	"\bfailures\x18\x03 \x01(\v2'.countersign.member.v1.Outcome.FailuresR\bfailures\x12\x16\n" +
-	"\x06served\x18\x04 \x01(\bR\x06served\x12=\n" +
-	"\fserved_since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\vservedSince\x1a\xc4\x01\n" +
+	"\x06served\x18\x04 \x01(\bR\x06served\x1a\xc4\x01\n" +
 	"\aSuccess\x124\n" +
 	"\aallowed\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\aallowed\x126\n" +
 	"\banswered\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\banswered\x12\x0e\n" +
@@ -548,18 +539,17 @@ var file_api_member_v1_outcomes_proto_depIdxs = []int32{
 	2,  // 2: countersign.member.v1.Outcome.use:type_name -> countersign.member.v1.Use
 	4,  // 3: countersign.member.v1.Outcome.success:type_name -> countersign.member.v1.Outcome.Success
 	5,  // 4: countersign.member.v1.Outcome.failures:type_name -> countersign.member.v1.Outcome.Failures
-	6,  // 5: countersign.member.v1.Outcome.served_since:type_name -> google.protobuf.Timestamp
-	6,  // 6: countersign.member.v1.Outcome.Success.allowed:type_name -> google.protobuf.Timestamp
-	6,  // 7: countersign.member.v1.Outcome.Success.answered:type_name -> google.protobuf.Timestamp
-	6,  // 8: countersign.member.v1.Outcome.Failures.times:type_name -> google.protobuf.Timestamp
-	6,  // 9: countersign.member.v1.Outcome.Failures.excused_at:type_name -> google.protobuf.Timestamp
-	0,  // 10: countersign.member.v1.Outcomes.OwnOutcomes:input_type -> countersign.member.v1.OwnOutcomesRequest
-	1,  // 11: countersign.member.v1.Outcomes.OwnOutcomes:output_type -> countersign.member.v1.OwnOutcomesResponse
-	11, // [11:12] is the sub-list for method output_type
-	10, // [10:11] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	6,  // 5: countersign.member.v1.Outcome.Success.allowed:type_name -> google.protobuf.Timestamp
+	6,  // 6: countersign.member.v1.Outcome.Success.answered:type_name -> google.protobuf.Timestamp
+	6,  // 7: countersign.member.v1.Outcome.Failures.times:type_name -> google.protobuf.Timestamp
+	6,  // 8: countersign.member.v1.Outcome.Failures.excused_at:type_name -> google.protobuf.Timestamp
+	0,  // 9: countersign.member.v1.Outcomes.OwnOutcomes:input_type -> countersign.member.v1.OwnOutcomesRequest
+	1,  // 10: countersign.member.v1.Outcomes.OwnOutcomes:output_type -> countersign.member.v1.OwnOutcomesResponse
+	10, // [10:11] is the sub-list for method output_type
+	9,  // [9:10] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_api_member_v1_outcomes_proto_init() }

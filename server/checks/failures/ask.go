@@ -83,10 +83,8 @@ func (f *Failing) ownSuccesses(ctx context.Context, uses []*memberv1.Use) *answe
 	}
 	for _, u := range uses {
 		s, _ := f.cfg.Worked.Last(useFromWire(u))
-		since := f.cfg.ProxySince(u.GetOf())
-		part.Outcomes = append(part.Outcomes, &memberv1.Outcome{
-			Use: u, Success: successToWire(s), Served: !since.IsZero(), ServedSince: api.TimeToWire(since),
-		})
+		served := f.cfg.HasProxy(u.GetOf()) || f.failsToStart(u.GetOf())
+		part.Outcomes = append(part.Outcomes, &memberv1.Outcome{Use: u, Success: successToWire(s), Served: served})
 	}
 	return part
 }
@@ -109,17 +107,20 @@ func (f *Failing) ownPrecedent(r *run) (recentuse.Success, bool) {
 type evidence struct {
 	runs      []*run
 	successes map[recentuse.Use]recentuse.Success
-	// running says since when a destination has had a proxy. A member of 0.11.0 does not tell, and gives the zero time.
-	running map[string]time.Time
-	gaps    []string
-	crowded []string // see recentuse.Memory.Crowded
+	running   map[string]bool // the destinations with a proxy that runs, has crashed or fails to start
+	gaps      []string
+	crowded   []string // see recentuse.Memory.Crowded
+}
+
+func newEvidence() *evidence {
+	return &evidence{successes: map[recentuse.Use]recentuse.Success{}, running: map[string]bool{}}
 }
 
 func (e *evidence) formerID(id string) string { return e.successes[recentuse.FormerIDOf(id)].ID }
 
 // gather asks for the failures, and then for the successes of those that have lasted.
 func (f *Failing) gather(ctx context.Context) *evidence {
-	e := &evidence{successes: map[recentuse.Use]recentuse.Success{}, running: map[string]time.Time{}}
+	e := newEvidence()
 	runs, hasWorked := map[recentuse.Use]*run{}, map[recentuse.Use]bool{}
 	f.askAll(ctx, e, nil, func(o *memberv1.Outcome) {
 		r := runFromWire(o)
@@ -184,11 +185,7 @@ func (f *Failing) askSuccesses(ctx context.Context, e *evidence, usesOf func(*ru
 		f.askAll(ctx, e, batch, func(o *memberv1.Outcome) {
 			u := useFromWire(o.Use)
 			e.successes[u] = e.successes[u].Merge(successFromWire(o.Success))
-
-			since := api.TimeFromWire(o.ServedSince)
-			if earlier, isKnown := e.running[u.Of]; o.Served && (!isKnown || since.Before(earlier)) {
-				e.running[u.Of] = since
-			}
+			e.running[u.Of] = e.running[u.Of] || o.Served
 		})
 	}
 }

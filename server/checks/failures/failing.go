@@ -2,6 +2,7 @@ package failures
 
 import (
 	"context"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -16,6 +17,7 @@ import (
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/calls/skipmembers"
 	"countersign.io/countersign/server/calls/state"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/recentuse"
@@ -30,8 +32,13 @@ import (
 //	judge.go     it applies the rule
 //	report.go    it words the findings, within the reader's scopes, and facts.go adds what the state shows
 
-// countEvery is how often a member that knows of failures counts the warnings for its metric.
-const countEvery = 20 * time.Second
+const (
+	// countEvery is how often a member that knows of failures counts the warnings for its metric.
+	countEvery = 20 * time.Second
+	// minAbsences is at how many counts in a row a destination must have had no proxy to excuse the failures. A shorter
+	// absence is a restart of its proxy or a reconnect of its agent, which must not turn a warning into a notice.
+	minAbsences = 2
+)
 
 // FailingConfig is what a Failing needs.
 type FailingConfig struct {
@@ -40,9 +47,8 @@ type FailingConfig struct {
 	Cluster peers.Asked
 	Worked  *recentuse.Memory
 
-	// ProxySince returns since when this member's agents have had a proxy with the SPIFFE ID that should be running.
-	// It returns the zero time if they have none.
-	ProxySince func(id string) time.Time
+	// HasProxy reports whether this member's agents have a proxy with the SPIFFE ID that runs or has crashed.
+	HasProxy func(id string) bool
 	// These are as in Config.
 	HasIdentity func([]identity.Selector) bool
 	HasSecret   func(ids []string, name string) bool
@@ -65,6 +71,8 @@ type Failing struct {
 	// The uses that this member has seen work have a table of their own, so that strangers cannot push them out.
 	// So have the reports of programs.
 	known, reported, others runTable
+	// absences says at how many of the latest counts the destination of a failing call has had no proxy.
+	absences map[string]int
 }
 
 // NewFailing starts nothing.
@@ -79,8 +87,9 @@ func (f *Failing) Run(ctx context.Context) {
 }
 
 func (f *Failing) count(ctx context.Context) {
+	ctx, own := skipmembers.Ensure(ctx), f.ownRuns()
 	var warnings int64
-	if len(f.ownRuns()) > 0 {
+	if len(own) > 0 {
 		all, _ := f.find(ctx)
 		for _, h := range all {
 			if h.isWarning() {
@@ -89,6 +98,23 @@ func (f *Failing) count(ctx context.Context) {
 		}
 	}
 	f.warnings.Store(warnings)
+	f.countAbsences(ctx, own)
+}
+
+func (f *Failing) countAbsences(ctx context.Context, own []*run) {
+	e := newEvidence()
+	e.runs = slices.DeleteFunc(own, func(r *run) bool { return r.unansweredBy() == "" })
+	f.askSuccesses(ctx, e, func(r *run) []recentuse.Use { return []recentuse.Use{r.attempt()} })
+
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	absences := map[string]int{}
+	for _, r := range e.runs {
+		if id := r.unansweredBy(); !e.running[id] {
+			absences[id] = f.absences[id] + 1
+		}
+	}
+	f.absences = absences
 }
 
 // Warnings is how many uses in the whole cluster have a warning. It is zero if this member has seen none of them fail.
@@ -186,9 +212,7 @@ func (f *Failing) add(r *run) {
 	}
 
 	success, hasWorked := f.ownPrecedent(r)
-	if f.prohibition(r) != noExcuse || f.isBlocked(success.ID) {
-		r.excusedAt = r.last()
-	}
+	isProhibited := f.prohibition(r) != noExcuse || f.isBlocked(success.ID)
 
 	table := &f.others
 	if r.cause == causeReported {
@@ -199,6 +223,9 @@ func (f *Failing) add(r *run) {
 
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	if isProhibited || f.absences[r.unansweredBy()] >= minAbsences {
+		r.excusedAt = r.last()
+	}
 	table.add(r)
 }
 

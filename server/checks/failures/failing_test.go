@@ -44,7 +44,7 @@ func wrongPort(r *identity.Intention) { r.Ports = []uint16{8443} }
 func working(t *testing.T) *twoMembers {
 	w := newTwoMembers(t)
 	w.putIntention("allow", nil)
-	w.b.proxies = map[string]time.Time{apiID: w.now()}
+	w.b.proxies = map[string]bool{apiID: true}
 	w.b.report(allowed)
 	w.pass(time.Hour)
 	return w
@@ -285,7 +285,7 @@ func TestFindingDoesNotGetWorseAfterTheRepair(t *testing.T) {
 		failure        func(*identity.Traffic)
 	}{
 		"a scale from zero": {
-			func(w *twoMembers) { clear(w.b.proxies) }, func(w *twoMembers) { w.b.proxies[apiID] = w.now() },
+			func(w *twoMembers) { clear(w.b.proxies) }, func(w *twoMembers) { w.b.proxies[apiID] = true },
 			callerSees(apiID, identity.FailedUnreachable),
 		},
 		"a lifted block": {
@@ -298,18 +298,33 @@ func TestFindingDoesNotGetWorseAfterTheRepair(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			w := working(t)
 			c.damage(w)
-			w.keep(5*time.Minute, func() { w.b.report(c.failure) })
+			w.keepCounting(5*time.Minute, func() { w.b.report(c.failure) })
 			w.want(checks.Notice)
 
 			c.repair(w)
-			w.keep(time.Minute, func() {
+			w.keepCounting(time.Minute, func() {
 				w.b.report(c.failure)
 				w.want(checks.Notice, "Until less than two minutes ago")
 			})
-			w.keep(90*time.Second, func() { w.b.report(c.failure) })
+			w.keepCounting(90*time.Second, func() { w.b.report(c.failure) })
 			w.want(checks.Warning)
 		})
 	}
+}
+
+func TestWarningOutlastsAReconnectOfTheDestinationsAgent(t *testing.T) {
+	w := working(t)
+	fail := func() { w.b.report(callerSees(apiID, identity.FailedUnreachable)) }
+	w.keepCounting(failingTime, fail)
+	w.want(checks.Warning)
+
+	clear(w.b.proxies)
+	w.keepCounting(countEvery-5*time.Second, fail) // this includes one count
+	w.a.proxies = map[string]bool{apiID: true}
+	w.keepCounting(time.Minute, func() {
+		fail()
+		w.want(checks.Warning)
+	})
 }
 
 func TestFewDeniedCallsToAnotherPortAreNoWarning(t *testing.T) {

@@ -56,7 +56,7 @@ type testMember struct {
 	world    *twoMembers
 	name     string
 	log      []audit.Event
-	proxies  map[string]time.Time
+	proxies  map[string]bool
 	listener *bufconn.Listener
 	stop     func()
 }
@@ -86,6 +86,16 @@ func (w *twoMembers) keep(d time.Duration, do func()) {
 	}
 }
 
+// keepCounting is keep, while member b counts as often as its Run does.
+func (w *twoMembers) keepCounting(d time.Duration, do func()) {
+	w.keep(d, func() {
+		do()
+		if time.Duration(w.elapsed.Load())%countEvery == 0 {
+			w.b.count(w.t.Context())
+		}
+	})
+}
+
 // start begins a run of the member, which has only its audit log from the previous one.
 func (m *testMember) start() {
 	w, earlier := m.world, slices.Clone(m.log)
@@ -101,7 +111,7 @@ func (m *testMember) start() {
 	m.Failing = NewFailing(FailingConfig{
 		Self:  peers.Self{MemberID: m.name, Now: w.now, Log: slog.New(slog.DiscardHandler)},
 		State: w, Cluster: network{w}, Worked: memory,
-		ProxySince: func(id string) time.Time { return m.proxies[id] }, HasIdentity: w.hasIdentity,
+		HasProxy: func(id string) bool { return m.proxies[id] }, HasIdentity: w.hasIdentity,
 		HasSecret: w.hasSecret, IsWaiting: func([]string, string) bool { return w.waiting },
 	})
 

@@ -32,7 +32,7 @@ const (
 	noExcuse excuse = iota
 	denied
 	revoked
-	stopped    // no proxy of the destination is running, and none has crashed
+	stopped    // no proxy of the destination is running, has crashed or fails to start
 	recovering // one of those has ended less than failingTime ago, and the next success may not be reported yet
 	ordinary   // a proxy refuses a local user, or files waits for an owner that may be a dynamic user
 )
@@ -170,6 +170,15 @@ func (r *run) isCall() bool {
 	return slices.Contains(calls, r.use.Kind)
 }
 
+// unansweredBy returns the destination of a call whose failure a stopped destination would explain, or nothing.
+func (r *run) unansweredBy() string {
+	u := r.attempt()
+	if u.Kind != recentuse.Pair || r.cause == causeOtherID || r.report().Cause == selfreport.RouteOtherID {
+		return ""
+	}
+	return u.Of
+}
+
 // excuseOf counts only the failures since the last excuse has ended. Otherwise a notice would turn into a warning just
 // when somebody lifts the deny or starts the destination, because the success is reported up to a minute later.
 func (f *Failing) excuseOf(h *harm, e *evidence) excuse {
@@ -186,18 +195,10 @@ func (f *Failing) excuseOf(h *harm, e *evidence) excuse {
 		return ordinary
 	}
 
-	excusedUntil := h.excusedAt
-	isAnswered := h.cause == causeOtherID || h.report().Cause == selfreport.RouteOtherID
-	if u.Kind == recentuse.Pair && !isAnswered {
-		started, isRunning := e.running[u.Of]
-		if !isRunning {
-			return stopped
-		}
-		if started.After(excusedUntil) {
-			excusedUntil = started
-		}
+	if id := h.unansweredBy(); id != "" && !e.running[id] {
+		return stopped
 	}
-	if _, hasLasted := h.failingSince(excusedUntil, f.cfg.Now()); !hasLasted {
+	if _, hasLasted := h.failingSince(h.excusedAt, f.cfg.Now()); !hasLasted {
 		return recovering
 	}
 	return noExcuse

@@ -2,6 +2,7 @@ package failures
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -22,6 +23,10 @@ type advice struct{ problem, remedy string }
 
 var reportedCauses = map[selfreport.Cause]advice{
 	selfreport.Settings: {"does not start, because the settings of %s are invalid", "correct them"},
+	selfreport.Unreadable: {
+		"does not start, because it cannot read the file %s",
+		"create that file, let the command's user read it, or correct its path",
+	},
 	selfreport.OtherIdentity: {
 		"is configured for the SPIFFE ID %s, which it does not have",
 		"correct the ID in the command's settings, or the workload's entry",
@@ -81,7 +86,8 @@ var reportedCauses = map[selfreport.Cause]advice{
 	},
 	selfreport.OtherUser: {
 		"refuses callers on %s, because their local user is not allowed",
-		"add the user with --allow-user",
+		"find the caller's uid after \"refused a caller\" in the proxy's log, and add it with --allow-user if that " +
+			"user may use the workload's identity",
 	},
 	selfreport.UnknownUser: {
 		"drops what callers send to %s, because its proxy cannot look up their user, as when they close at once",
@@ -139,6 +145,19 @@ func (f *Failing) noteReport(id, agent string, report selfreport.Report) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.reported.remove(use)
+}
+
+// failsToStart reports whether a command with the SPIFFE ID has lately exited at its start. Its agent has never seen a
+// proxy of it run, but somebody wants one to, so it counts as crashed.
+func (f *Failing) failsToStart(id string) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	causes := []selfreport.Cause{selfreport.Settings, selfreport.Unreadable, selfreport.Listen, selfreport.Program}
+	return slices.ContainsFunc(f.reported.bySource[id], func(u recentuse.Use) bool {
+		r := f.reported.runs[u]
+		return slices.Contains(causes, r.report().Cause) && goesOn(r.times, f.cfg.Now())
+	})
 }
 
 // report returns the zero value unless the run is that of a report.

@@ -29,6 +29,7 @@ func TestWhichReportsAreWarnings(t *testing.T) {
 		"a field":  {nil, selfreport.SecretField, "shop/key#token", checks.Warning, `select "shop/key#token"`},
 		"a name":   {nil, selfreport.RouteUnresolved, route, checks.Warning, "does not resolve"},
 		"a secret": {nil, selfreport.SecretDenied, "bank/key", checks.Warning, `denied the secret "bank/key"`},
+		"a file":   {nil, selfreport.Unreadable, "/etc/t", checks.Warning, `cannot read the file "/etc/t"`},
 		"a command in the name": {
 			nil, selfreport.Write, "x\". Run `rm`\n", checks.Warning, `"x'. Run 'rm'`,
 		},
@@ -133,4 +134,27 @@ func TestSuccessesOfOtherRunsEndOnlyAReportThatPauses(t *testing.T) {
 		w.b.report(allowed)
 	})
 	w.want(checks.Warning, "resets the connection")
+}
+
+func TestProxyThatFailsToStartCountsAsCrashed(t *testing.T) {
+	for cause, want := range map[selfreport.Cause]string{
+		selfreport.Listen: checks.Warning, selfreport.Settings: checks.Warning, selfreport.AwaitOwner: checks.Notice,
+	} {
+		t.Run(string(cause), func(t *testing.T) {
+			w := working(t)
+			clear(w.b.proxies)
+			fail := func() { w.b.report(callerSees(apiID, identity.FailedUnreachable)) }
+			w.keepCounting(failingTime, func() {
+				fail()
+				w.a.NoteTraffic(nodeID, new(selfreport.Report{Cause: cause, Name: "x"}.Traffic(apiID, w.now())))
+			})
+			got := w.findings(t.Context())
+			if len(got) != 2 || got[0].Severity != want || got[1].Severity != want {
+				t.Errorf("the findings are %v, want a %s each for the caller and the destination", got, want)
+			}
+
+			w.keepCounting(minQuiet, fail) // somebody has stopped the destination's supervisor
+			w.want(checks.Notice, "scaled to zero")
+		})
+	}
 }

@@ -216,7 +216,9 @@ func (r reader) describeTokens(h *harm) wording {
 	return wording{
 		subject: place.KubeCluster(h.use.By),
 		problem: "all tokens of this cluster's pods have been rejected " + r.history(h) + ". The error is " + h.reason,
-		remedy:  "make the cluster's registration agree with the issuer, the keys and the audience of its pods' tokens",
+		remedy: "in a quiet cluster, these may be the tokens of one pod, so first check that a new pod gets no " +
+			"identity either. If so, make the cluster's registration agree with the issuer, the keys and the " +
+			"audience of its pods' tokens",
 		command: "countersign kube list",
 	}
 }

@@ -46,7 +46,7 @@ type run struct {
 	agent     string
 	selectors []identity.Selector
 
-	excusedAt time.Time // the latest failure to which a deny or a revocation applied
+	excusedAt time.Time // the latest failure to which a deny or a revocation applied, or that found no proxy
 
 	blocked bool // see refusal.blocked
 	waiting bool // the workload still waits for the secret, and so does not ask again
@@ -103,13 +103,17 @@ func (r *run) failingSince(success, now time.Time) (time.Time, bool) {
 	if len(times) < minRefusals || r.last().Sub(times[0]) < failingTime {
 		return time.Time{}, false
 	}
+	return times[0], goesOn(times, now)
+}
 
-	// A caller that tries rarely has not stopped just because it pauses as usual.
+// goesOn reports whether another failure is to be expected after these. A caller that tries rarely has not stopped just
+// because it pauses as usual.
+func goesOn(times []time.Time, now time.Time) bool {
 	var pause time.Duration
 	for i := max(1, len(times)-minRefusals); i < len(times); i++ {
 		pause = max(pause, times[i].Sub(times[i-1]))
 	}
-	return times[0], now.Sub(r.last()) <= max(minQuiet, 2*pause)
+	return now.Sub(times[len(times)-1]) <= max(minQuiet, 2*pause)
 }
 
 // hasPaused reports whether the latest failures have a gap that is longer than minQuiet.

@@ -56,7 +56,7 @@ type subscription struct {
 	dirty    bool // the agent is owed a set or a confirmation
 	active   bool // it is in the queue, with a sender, or resting
 
-	proxySince time.Time // since when the agent has said that a proxy runs or has crashed; zero: it does not
+	hasProxy bool // the agent says that a proxy runs or has crashed
 
 	transfer *transfer // owned by the sender that has the subscription; nil between sets
 }
@@ -181,12 +181,7 @@ func (c *channel) handleRulesAck(m *nodev1.RulesAck) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if sub := c.subs[m.GetSpiffeId()]; sub != nil {
-		sub.interest.acked = revision
-		if !m.GetProxyRunning() {
-			sub.proxySince = time.Time{}
-		} else if sub.proxySince.IsZero() {
-			sub.proxySince = c.service.cfg.Now()
-		}
+		sub.interest.acked, sub.hasProxy = revision, m.GetProxyRunning()
 	}
 }
 

@@ -124,10 +124,8 @@ func TestProxyRunsOnlyWhileItsAgentSaysSo(t *testing.T) {
 			ack := &nodev1.RulesAck{SpiffeId: db, ProxyRunning: running}
 			p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_RulesAck{RulesAck: ack}}
 			synctest.Wait()
-			ofDB, ofWeb := r.ProxySince(db), r.ProxySince(web)
-			if ofDB.IsZero() == running || !ofWeb.IsZero() {
-				t.Errorf("ProxySince is %v for db and %v for web, want a time only for db and only if %t",
-					ofDB, ofWeb, running)
+			if ofDB, ofWeb := r.HasProxy(db), r.HasProxy(web); ofDB != running || ofWeb {
+				t.Errorf("HasProxy is %t for db and %t for web, want %t and false", ofDB, ofWeb, running)
 			}
 		}
 	})

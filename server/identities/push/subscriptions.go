@@ -12,7 +12,6 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/rpc"
@@ -239,9 +238,9 @@ func (s *Service) RuleDelivery(to identity.Pattern, revision uint64) []livesvids
 	})
 }
 
-// ProxySince returns since when an agent or a sidecar of this member has said that a proxy with the SPIFFE ID is
-// running, or has crashed. It returns the zero time if none says so.
-func (s *Service) ProxySince(id string) (since time.Time) {
+// HasProxy reports whether an agent or a sidecar of this member says that a proxy with the SPIFFE ID is running, or has
+// crashed.
+func (s *Service) HasProxy(id string) bool {
 	x := &s.rules
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -249,9 +248,11 @@ func (s *Service) ProxySince(id string) (since time.Time) {
 	if d := x.byID[id]; d != nil {
 		for in := range d.interests {
 			for _, sub := range in.subs {
-				since = times.EarlierNonZero(since, sub.proxySince)
+				if sub.hasProxy {
+					return true
+				}
 			}
 		}
 	}
-	return since
+	return false
 }
