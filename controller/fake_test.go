@@ -43,6 +43,7 @@ type fakeMember struct {
 	denied              error                        // of every change
 	local               error                        // of listing the kube clusters, as it comes: not by the wire
 	sideEffect          func(record any) bool        // what is refused unless accepted; nil: nothing
+	refusesDeletions    bool                         // sideEffect also judges the entries that are deleted
 	changes             int
 	asked               int // questions and changes
 	now                 time.Time
@@ -124,11 +125,16 @@ func (f *fakeMember) UpdateEntry(ctx context.Context, e *adminv1.Entry, _ ...grp
 	return clonedEntry(kept), nil
 }
 
-func (f *fakeMember) DeleteEntry(_ context.Context, r *adminv1.NameRequest,
+func (f *fakeMember) DeleteEntry(ctx context.Context, r *adminv1.NameRequest,
 	_ ...grpc.CallOption) (*adminv1.Empty, error) {
 	old := f.entries[r.Name]
 	if old == nil {
 		return nil, api.ToStatus(identity.ErrNotFound)
+	}
+	if f.refusesDeletions {
+		if err := f.refusal(ctx, old); err != nil {
+			return nil, err
+		}
 	}
 	if err := f.change(); err != nil {
 		return nil, err

@@ -79,7 +79,8 @@ type spireResources struct {
 	failing map[string]error     // by request
 	blocked atomic.Bool          // somebody else's entry stands in the way of one of ours
 
-	sideEffect bool // the members have refused an entry of the current request for a side effect
+	sideEffect bool  // the members have refused an entry of the current request for a side effect
+	leftOver   error // names such an entry if it has no resource that could report it
 
 	hints        sync.Map          // its keys are the hints that resources have had
 	staticRivals []*identity.Entry // only hint, selectors and owner; nil until the ClusterStaticEntries have been read
@@ -130,7 +131,7 @@ func (r *spireResources) Reconcile(ctx context.Context, req ctrl.Request) (resul
 		clear(r.said)
 		r.saidAt = time.Now()
 	}
-	r.sideEffect = false
+	r.sideEffect, r.leftOver = false, nil
 	switch req.Name {
 	case requestSPIFFEIDs:
 		result, err = r.follow(ctx, kindSPIFFEID, r.putSPIFFEIDs)
@@ -151,6 +152,8 @@ func (r *spireResources) Reconcile(ctx context.Context, req ctrl.Request) (resul
 	}
 	if delete(r.failing, req.Name); err != nil {
 		r.failing[req.Name], result = err, ctrl.Result{}
+	} else if r.leftOver != nil {
+		r.failing[req.Name] = r.leftOver
 	}
 	var fault error
 	for _, fault = range r.failing {
@@ -418,12 +421,27 @@ func (r *spireResources) sync(ctx context.Context, owners []string, want []*iden
 			return refused, err
 		case isSideEffect(err):
 			refused[e.ManagedBy] = cmp.Or(refused[e.ManagedBy], err)
+			if _, exists := declared[e.ManagedBy]; !exists && !strings.Contains(e.ManagedBy, "/"+newPodsName+"/") {
+				r.sayLeftOver(e)
+			}
 		default:
 			failure = cmp.Or(failure, err)
 		}
 	}
 	r.sideEffect = slices.ContainsFunc(slices.Collect(maps.Values(refused)), isSideEffect)
 	return refused, failure
+}
+
+// sayLeftOver reports an entry that the members would not delete with its resource. SPIRE's resources have no finalizer
+// of ours, so there is nothing left to write an event about.
+func (r *spireResources) sayLeftOver(e *identity.Entry) {
+	r.leftOver = fmt.Errorf("entry %s for %s stays although its resource no longer asks for it, because its workloads "+
+		"would otherwise escape a deny. To see that deny and what to do, run: `countersign entry delete %[1]s`",
+		e.ID, e.SPIFFEID)
+	if r.said[e.ID] == "" {
+		r.said[e.ID] = "left over"
+		r.cfg.Log.Warn("the entry of a SPIRE resource cannot be deleted", "reason", r.leftOver)
+	}
 }
 
 func removalRank(e *identity.Entry) int {

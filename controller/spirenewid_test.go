@@ -157,6 +157,28 @@ func TestFailedPlaceholderIsReported(t *testing.T) {
 	w.has(tombstone, newPodsInShop, "/ns/{k8s:ns}/sa/{k8s:sa} k8s:ns:shop k8s:pod-uid:unlabelled"+withdrawn)
 }
 
+func TestEntryThatOutlastsItsResourceIsReported(t *testing.T) {
+	w := newSPIREWorld(t)
+	var reported error
+	w.ids.cfg.Report = func(_ string, err error) { reported = err }
+	o := w.add(kindSPIFFEID, "db", `spiffeIDTemplate: "spiffe://example.org/db"`+inRedTeam)
+	w.has("/db k8s:ns:shop")
+
+	w.member.sideEffect, w.member.refusesDeletions = func(any) bool { return true }, true
+	w.delete(o)
+	w.has("/db k8s:ns:shop")
+	if want := "`countersign entry delete " + w.only().Id + "`"; reported == nil ||
+		!strings.Contains(reported.Error(), want) {
+		t.Errorf("the controller reports %v, want it to advise %s", reported, want)
+	}
+
+	w.member.sideEffect = nil
+	w.has()
+	if reported != nil {
+		t.Errorf("the controller still reports %v, although the entry is gone", reported)
+	}
+}
+
 // A template that reads a label asks for the ID to follow that label.
 func TestRelabelledPodGetsItsNewID(t *testing.T) {
 	w := newSPIREWorld(t)
