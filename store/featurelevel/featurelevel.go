@@ -40,8 +40,7 @@ const (
 const (
 	// UnknownNames lets an agent go on without the user and group names that its machine's directory did not give.
 	UnknownNames = 11
-	// DatabaseIdentity adds the SPIFFE ID that a database's server must have, the rule for its password, and
-	// the roots that a lease's holder has.
+	// DatabaseIdentity adds the SPIFFE ID that a database's server must have, and the roots that a lease's holder has.
 	DatabaseIdentity = 11
 	// ShortJoin lets a member join with only its token and its address.
 	ShortJoin = 11
@@ -58,7 +57,6 @@ func FixesAbove(level uint32) (waiting []string) {
 	}{
 		{UnknownNames, "agents keep serving while their machine's user directory is down"},
 		{DatabaseIdentity, "members check the SPIFFE ID of a database's server"},
-		{DatabaseIdentity, "a PostgreSQL database that is added from then on gets no password in clear text"},
 		{DatabaseIdentity, "a database that follows our roots no longer holds up a rotation until its deadline"},
 	} {
 		if fix.level > level {

@@ -67,7 +67,7 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 	if err := s.checkMove(name, old, c, req.Moved); err != nil {
 		return nil, err
 	}
-	if err := s.prepareServerChecks(in, old, c); err != nil {
+	if err := s.prepareServerChecks(old, c); err != nil {
 		return nil, err
 	}
 	if txn.InTrial(ctx) { // the test below would create a login
@@ -134,20 +134,14 @@ func (c *settings) keepChoices(old *settings, in *adminv1.Database) {
 }
 
 // prepareServerChecks decides how the settings c, which replace old, or nil, verify their server.
-func (s *Service) prepareServerChecks(in *adminv1.Database, old, c *settings) error {
+func (s *Service) prepareServerChecks(old, c *settings) error {
 	c.NoCleartext = c.NoCleartext && c.Engine == dblogin.PostgreSQL
 	belowLevel := s.cfg.State.Level() < featurelevel.DatabaseIdentity
-	refuse := func(flag string) error {
-		return fmt.Errorf("%w: %s needs feature level %d, because members of earlier releases would ignore it. %s",
-			identity.ErrPrecondition, flag, featurelevel.DatabaseIdentity, finishUpgrade)
-	}
 	switch {
 	case belowLevel && c.ServerID != "":
-		return refuse("--server-id")
-	case belowLevel && c.NoCleartext && in.AllowCleartextPassword != nil:
-		return refuse("--allow-cleartext-password=false")
-	case belowLevel:
-		c.NoCleartext = false
+		return fmt.Errorf("%w: --server-id needs feature level %d, because members of earlier releases would ignore "+
+			"it. %s", identity.ErrPrecondition, featurelevel.DatabaseIdentity, finishUpgrade)
+	case belowLevel: // the record takes its server's ID once the level has risen
 	case old == nil:
 		c.Identified = true
 	case c.Address != old.Address:

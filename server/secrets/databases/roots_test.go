@@ -177,22 +177,28 @@ type atLevel10 struct{ State }
 
 func (atLevel10) Level() uint32 { return 10 }
 
-func TestChecksOfTheServerAreRefusedBelowTheirLevel(t *testing.T) {
+func TestServerIDIsRefusedBelowItsLevel(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		w.cfg.State = atLevel10{w.cfg.State}
-		for flag, edit := range map[string]func(*adminv1.AddDatabaseRequest){
-			"--server-id": func(r *adminv1.AddDatabaseRequest) { r.Database.ServerId = dbID },
-			"--allow-cleartext-password=false": func(r *adminv1.AddDatabaseRequest) {
-				r.Database.AllowCleartextPassword = new(false)
-			},
-		} {
-			w.refused(w.add("new", "b:1", edit), identity.ErrPrecondition, flag+" needs feature level 11")
-		}
-		w.must(w.add("new", "b:1", nil))
-		if !w.describe("new").GetAllowCleartextPassword() {
-			t.Error("the record forbids clear text, want it to be one that 0.11.0 would store")
-		}
+		w.refused(w.add("new", "b:1", func(r *adminv1.AddDatabaseRequest) { r.Database.ServerId = dbID }),
+			identity.ErrPrecondition, "--server-id needs feature level 11")
 	})
+}
+
+func TestNewRecordForbidsCleartextAtLevel10(t *testing.T) {
+	for name, allow := range map[string]*bool{"by default": nil, "forbidden": new(false), "allowed": new(true)} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, func(t *testing.T, w *world) {
+				w.cfg.State = atLevel10{w.cfg.State}
+				w.must(w.add("new", "b:1", func(r *adminv1.AddDatabaseRequest) {
+					r.Database.AllowCleartextPassword = allow
+				}))
+				if got, want := w.describe("new").GetAllowCleartextPassword(), name == "allowed"; got != want {
+					t.Errorf("the record allows clear text: %t, want %t", got, want)
+				}
+			})
+		})
+	}
 }
 
 func TestServerIDIsNamedOrTakenOnce(t *testing.T) {
