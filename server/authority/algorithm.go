@@ -55,6 +55,14 @@ func (s *Service) hasOtherAlgorithm(prepared *identity.Authority) bool {
 	return has != want && (asked || !bySettings)
 }
 
+// dropUnasked removes the key of a change that was rolled back just while the leader was publishing that key.
+func (s *Service) dropUnasked(ctx context.Context, kind identity.AuthorityKind) error {
+	if a, ok := s.findAuthority(kind, "", identity.AuthorityPrepared); ok && s.hasOtherAlgorithm(a) {
+		return s.dropAuthority(ctx, a)
+	}
+	return nil
+}
+
 // usesPostQuantum reports whether one of this cluster's own authorities of the kind has an ML-DSA key. Only then does
 // the cluster take such keys into its bundle, from above or below, because an admin has then accepted what they break.
 func (s *Service) usesPostQuantum(kind identity.AuthorityKind) bool {
@@ -161,6 +169,9 @@ func (s *Service) judgeChange(ctx context.Context, r *identity.Rotation, accept 
 		connected := s.cfg.Gates.cfg.Census.Take(ctx, r.Kind, "").Parties
 		unasked := s.cfg.Gates.cfg.Holders.Unasked(r.Kind, connected, s.cfg.Now())
 		out.Holders = s.holdersToWire(countAgents(unasked, maxNamed), false)
+		for _, h := range out.Holders {
+			h.Agents = 0 // the rotation's own report counts them
+		}
 		if !accept {
 			out.Refusal = "ML-DSA breaks the programs that do not support it, and the cluster cannot ask them all. " +
 				"Check those that --dry-run lists (docs/operate/algorithms.md), and then add --accept"

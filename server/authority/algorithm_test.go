@@ -12,10 +12,12 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authority/rollout"
+	"countersign.io/countersign/server/checks"
 )
 
 func (r *rotor) change(kind identity.AuthorityKind, alg identity.Algorithm,
@@ -258,6 +260,16 @@ func TestRollbackDropsAKeyThatTheRotationHasNotNamedYet(t *testing.T) {
 	if keys := r.State.Bundle().JWT; len(keys) != 1 {
 		t.Errorf("the bundle has %d JWT keys, want only the original one", len(keys))
 	}
+
+	late, err := r.srv.cfg.Keys.makeAuthority(t.Context(), jwt, identity.MLDSA65, false)
+	r.State.Must(err)
+	late.State = identity.AuthorityPrepared
+	_, err = r.State.PrepareAuthority(t.Context(), r.Now, late)
+	r.State.Must(err)
+	r.led(jwt)
+	if r.State.Bundle().JWT[late.ID] != nil {
+		t.Error("a key that was published just after the rollback stays in the bundle")
+	}
 }
 
 func (r *rotor) postQuantumRoots() (n int) {
@@ -379,4 +391,42 @@ func TestChainsAcrossManyChanges(t *testing.T) {
 			}
 		}
 	}
+}
+
+func TestDownstreamClusterAcknowledgesPostQuantumOnlyOnceAsked(t *testing.T) {
+	s := newSite(t)
+	s.State.Must(s.srv.EnsureAuthorities(t.Context()))
+	root, _, err := ca.NewX509Authority(s.TD, identity.MLDSA65, 1000*time.Hour, s.Now)
+	s.State.Must(err)
+	sequence := s.loop.awaited + 1
+	s.loop.receive(&identity.Above{
+		Foreign: identity.Foreign{X509: [][]byte{s.up.Root.Raw, root.Cert}}, Sequence: sequence,
+	}, nil)
+	reported := func() bool {
+		x := &checks.Report{Now: s.Now}
+		s.srv.examineHeldKeys(x)
+		return len(x.Findings) > 0
+	}
+
+	s.run(3 * time.Second)
+	if acked := s.loop.report().Acked; acked >= sequence || s.postQuantumRoots() != 0 || !reported() {
+		t.Fatalf("unasked, the cluster has %d ML-DSA roots, acknowledges %d and reports it %v, want none, below %d "+
+			"and a finding", s.postQuantumRoots(), acked, reported(), sequence)
+	}
+
+	_, err = s.change(x509Kind, identity.MLDSA65)
+	s.State.Must(err)
+	s.run(3 * time.Second)
+	if acked := s.loop.report().Acked; acked != sequence || s.postQuantumRoots() != 1 || reported() {
+		t.Errorf("once asked, the cluster has %d ML-DSA roots, acknowledges %d and reports it %v, want one, %d and "+
+			"no finding", s.postQuantumRoots(), acked, reported(), sequence)
+	}
+}
+
+func TestGateAsksOtherMembersAboutTheirProxies(t *testing.T) {
+	r := newRotor(t)
+	const proxy = "spiffe://example.org/shop/web"
+	r.Other("m2", nil, &memberv1.ReportResponse_Party{Id: r.Node("a").ID, Connected: true, Proxy: proxy})
+	_, err := r.change(x509Kind, identity.P384)
+	wantRefusal(t, err, "the proxy of "+proxy)
 }

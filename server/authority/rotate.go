@@ -147,7 +147,7 @@ func (s *Service) leadRotation(ctx context.Context, kind identity.AuthorityKind)
 	}
 	r, ok := s.rotation(kind)
 	if !ok || r.Ended() {
-		return rotateIdle, s.scheduleRotation(ctx, kind)
+		return rotateIdle, errors.Join(s.dropUnasked(ctx, kind), s.scheduleRotation(ctx, kind))
 	}
 	// A gate must not open on stale state. This member may be partitioned and no longer the leader.
 	if err := s.cfg.ReadBarrier(ctx); err != nil {

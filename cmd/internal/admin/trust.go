@@ -93,6 +93,9 @@ give --use-deadline.`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			req.AckDeadline, req.UseDeadline =
 				durationIfSet(cmd, "ack-deadline", ack), durationIfSet(cmd, "use-deadline", use)
+			if err := a.refuseOldMember(cmd, "algorithm"); err != nil {
+				return err
+			}
 			return a.rotate(cmd, &req, watch)
 		},
 	}, behaviour{ignore: &req.Ignore, dryRun: true, strict: true})
@@ -112,6 +115,22 @@ give --use-deadline.`,
 		"renew the old authority's SVIDs immediately, instead of at half of their lifetime")
 	cmd.Flags().BoolVar(&watch, "watch", false, "show progress until the rotation ends")
 	return cmd
+}
+
+// refuseOldMember fails if a flag is given that a member of 0.11.0 would silently ignore. Such a member names no
+// authority's algorithm.
+func (a *admin) refuseOldMember(cmd *cobra.Command, flag string) error {
+	if !cmd.Flags().Changed(flag) {
+		return nil
+	}
+	return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
+		res, err := c.ListAuthorities(ctx, &adminv1.Empty{})
+		if all := res.GetAuthorities(); len(all) > 0 && all[0].Algorithm == "" {
+			return fmt.Errorf("%w: the member is too old for --%s. Upgrade all members first",
+				identity.ErrPrecondition, flag)
+		}
+		return err
+	})
 }
 
 // rotate starts a rotation and optionally watches it.
@@ -254,6 +273,9 @@ With --now, agents replace the new authority's SVIDs at once, and that authority
 latest. The output names whoever is cut off. --now also hurries a rollback that is already under way.`,
 		Example: "  countersign bundle rollback\n  countersign bundle rollback --kind jwt --dry-run",
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := a.refuseOldMember(cmd, "now"); err != nil {
+				return err
+			}
 			var res *adminv1.Rotation
 			if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
 				if err := warnOfRollback(ctx, cmd, c, &req); err != nil {

@@ -2,6 +2,7 @@ package push
 
 import (
 	"crypto/rand"
+	"maps"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -126,6 +127,28 @@ func TestProxyRunsOnlyWhileItsAgentSaysSo(t *testing.T) {
 			synctest.Wait()
 			if ofDB, ofWeb := r.HasProxy(db), r.HasProxy(web); ofDB != running || ofWeb {
 				t.Errorf("HasProxy is %t for db and %t for web, want %t and false", ofDB, ofWeb, running)
+			}
+		}
+	})
+}
+
+func TestWhoLacksAnAlgorithm(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		r.connect("old")
+		p := r.connectWith("new", &nodev1.Hello{Algorithms: identity.UsableAlgorithms()})
+		ack := &nodev1.RevocationsAck{ProxyLacks: map[string]string{"ml-dsa-65": db}}
+		p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_RevocationsAck{RevocationsAck: ack}}
+		synctest.Wait()
+
+		for alg, want := range map[identity.Algorithm]map[string]string{
+			identity.P384: {"old": ""}, identity.MLDSA65: {"old": "", "new": db},
+		} {
+			got := map[string]string{}
+			for _, party := range r.Lacking(alg) {
+				got[party.ID] = party.Proxy
+			}
+			if !maps.Equal(got, want) {
+				t.Errorf("those who lack %s are %v, want %v", alg, got, want)
 			}
 		}
 	})
