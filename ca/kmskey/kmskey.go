@@ -1,11 +1,10 @@
-// Package kmskey opens P-256 signing keys that are held externally: in a PKCS#11 token, or in a cloud's KMS. They sign
+// Package kmskey opens ECDSA signing keys that are held externally: in a PKCS#11 token, or in a cloud's KMS. They sign
 // for an authority whose key must never be in memory, on disk or in a backup, sealed or not.
 package kmskey
 
 import (
 	"context"
 	"crypto"
-	"crypto/ecdsa"
 	"crypto/elliptic"
 	"errors"
 	"fmt"
@@ -15,7 +14,7 @@ import (
 	"countersign.io/countersign/internal/keys/hsm"
 )
 
-// Key is a P-256 key that signs.
+// Key is an ECDSA key that signs.
 type Key struct {
 	crypto.Signer
 	// URI identifies exactly this key, permanently and for every member. It includes the resolved version if the key
@@ -23,7 +22,7 @@ type Key struct {
 	URI string
 }
 
-// Open opens the P-256 key that uri names:
+// Open opens the key that uri names. It must be on P-256, or in a token also on P-384:
 //
 //	pkcs11:token=T;object=K?module-path=/M&pin-source=/P    needs a build with cgo; sessions last for one signature each
 //	awskms:key-id=K;region=R                 builds with the tag aws
@@ -41,16 +40,17 @@ func Open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 	if err != nil {
 		return nil, fmt.Errorf("opening the key at %s: %w", show(uri), err)
 	}
-	if pub, ok := s.Public().(*ecdsa.PublicKey); !ok || pub.Curve != elliptic.P256() {
+	// A token's signer has checked its curve.
+	if !strings.HasPrefix(uri, "pkcs11:") && identity.AlgorithmOf(s.Public()) != identity.P256 {
 		return nil, fmt.Errorf("opening the key at %s: %w: the key is not an ECDSA key on P-256",
 			show(uri), identity.ErrInvalid)
 	}
 	return s, nil
 }
 
-// Create generates a P-256 key at uri, where none may exist yet, and opens it. It supports only PKCS#11 tokens, because
-// a cloud key's access policy must be decided before the key exists.
-func Create(_ context.Context, uri string) (*Key, error) {
+// Create generates a key at uri, where none may exist yet, and opens it. It supports only PKCS#11 tokens, because a
+// cloud key's access policy must be decided before the key exists.
+func Create(_ context.Context, uri string, alg identity.Algorithm) (*Key, error) {
 	scheme, _, _ := strings.Cut(uri, ":")
 	if scheme != "pkcs11" {
 		return nil, fmt.Errorf("creating a key at %s: %w: Countersign can only create PKCS#11 keys. Create an ECDSA "+
@@ -61,7 +61,13 @@ func Create(_ context.Context, uri string) (*Key, error) {
 	if err != nil {
 		return nil, fmt.Errorf("creating a key at %s: %w", show(uri), sentinel(err))
 	}
-	s, err := hsm.CreateSigner(u)
+	curves := map[identity.Algorithm]elliptic.Curve{identity.P256: elliptic.P256(), identity.P384: elliptic.P384()}
+	curve, ok := curves[alg]
+	if !ok {
+		return nil, fmt.Errorf("creating a key at %s: %w: a key in a PKCS#11 token must be %s or %s, not %s",
+			show(uri), identity.ErrInvalid, identity.P256, identity.P384, alg)
+	}
+	s, err := hsm.CreateSigner(u, curve)
 	if err != nil {
 		return nil, fmt.Errorf("creating a key at %s: %w", show(uri), sentinel(err))
 	}
@@ -102,13 +108,13 @@ func LacksVersion(uri string) bool {
 	return err == nil && a.version == ""
 }
 
-// OpenOrCreate opens the key, and creates it if it is missing and the backend supports that.
-func OpenOrCreate(ctx context.Context, uri string) (*Key, error) {
+// OpenOrCreate opens the key, whatever its algorithm. If it is missing, a token creates it with alg.
+func OpenOrCreate(ctx context.Context, uri string, alg identity.Algorithm) (*Key, error) {
 	s, err := Open(ctx, uri, nil)
 	if scheme, _, _ := strings.Cut(uri, ":"); !errors.Is(err, identity.ErrNotFound) || scheme != "pkcs11" {
 		return s, err
 	}
-	if s, err = Create(ctx, uri); errors.Is(err, identity.ErrExists) { // another process created it first
+	if s, err = Create(ctx, uri, alg); errors.Is(err, identity.ErrExists) { // another process created it first
 		return Open(ctx, uri, nil)
 	}
 	return s, err

@@ -4,7 +4,9 @@ import (
 	"context"
 	"crypto"
 	"crypto/ecdsa"
+	"crypto/rand"
 	"crypto/sha256"
+	"crypto/x509"
 	"errors"
 	"os"
 	"strings"
@@ -22,12 +24,13 @@ func TestTokenKey(t *testing.T) {
 	if _, err := Open(ctx, tok.URI("ca"), nil); !errors.Is(err, identity.ErrNotFound) {
 		t.Skipf("no PKCS#11 here: %v", err)
 	}
-	made, err := OpenOrCreate(ctx, tok.URI("ca"))
+	made, err := OpenOrCreate(ctx, tok.URI("ca"), identity.P256)
 	if err != nil {
 		t.Fatal(err)
 	}
 	again := func(ctx context.Context, uri string) (*Key, error) { return Open(ctx, uri, made.Public()) }
-	for _, open := range []func(context.Context, string) (*Key, error){again, OpenOrCreate} {
+	existing := func(ctx context.Context, uri string) (*Key, error) { return OpenOrCreate(ctx, uri, identity.P384) }
+	for _, open := range []func(context.Context, string) (*Key, error){again, existing} {
 		s, err := open(ctx, tok.URI("ca"))
 		if err != nil {
 			t.Fatal(err)
@@ -41,7 +44,7 @@ func TestTokenKey(t *testing.T) {
 			t.Errorf("signed %x, %v", sig, err)
 		}
 	}
-	if _, err := Create(ctx, tok.URI("ca")); !errors.Is(err, identity.ErrExists) {
+	if _, err := Create(ctx, tok.URI("ca"), identity.P256); !errors.Is(err, identity.ErrExists) {
 		t.Errorf("made it twice: %v", err)
 	}
 }
@@ -71,13 +74,13 @@ func TestOpenRefuses(t *testing.T) {
 		if _, err := Open(ctx, c.uri, nil); !errors.Is(err, c.want) || strings.Contains(err.Error(), "geheim") {
 			t.Errorf("%s: %v; want %v", name, err, c.want)
 		}
-		if _, err := Create(ctx, c.uri); err == nil && name != "no key" ||
+		if _, err := Create(ctx, c.uri, identity.P256); err == nil && name != "no key" ||
 			err != nil && strings.Contains(err.Error(), "geheim") {
 			t.Errorf("%s: made: %v", name, err)
 		}
 	}
 	for _, uri := range []string{"awskms:key-id=k;region=r", "cloudkms:projects/p", "azurekms:name=k;vault=v"} {
-		if _, err := Create(ctx, uri); !errors.Is(err, identity.ErrInvalid) ||
+		if _, err := Create(ctx, uri, identity.P256); !errors.Is(err, identity.ErrInvalid) ||
 			!strings.Contains(err.Error(), "own tools") {
 			t.Errorf("%s: %v", uri, err)
 		}
@@ -145,5 +148,36 @@ func TestShow(t *testing.T) {
 	if _, err := Open(t.Context(), "cloudkms:projects/p/locations/l/keyRings/r/cryptoKeys/k",
 		nil); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "cryptoKeyVersions") {
 		t.Errorf("a key in Google's KMS without a version: %v", err)
+	}
+}
+
+func TestTokenSignsCertificatesWithP384(t *testing.T) {
+	tok := hsmtest.New(t)
+	if _, err := Open(t.Context(), tok.URI("ca"), nil); !errors.Is(err, identity.ErrNotFound) {
+		t.Skipf("no PKCS#11 here: %v", err)
+	}
+	if _, err := OpenOrCreate(t.Context(), tok.URI("ca"), identity.MLDSA65); !errors.Is(err, identity.ErrInvalid) {
+		t.Errorf("creating an ML-DSA key: got the error %v, want ErrInvalid", err)
+	}
+	if _, err := OpenOrCreate(t.Context(), tok.URI("ca"), identity.P384); err != nil {
+		t.Fatal(err)
+	}
+	key, err := Open(t.Context(), tok.URI("ca"), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	template := &x509.Certificate{IsCA: true, BasicConstraintsValid: true}
+	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key) // verifies the signature
+	if err != nil {
+		t.Fatal(err)
+	}
+	root, err := x509.ParseCertificate(der)
+	if err != nil {
+		t.Fatal(err)
+	}
+	alg := identity.AlgorithmOf(root.PublicKey)
+	if alg != identity.P384 || root.SignatureAlgorithm != x509.ECDSAWithSHA384 {
+		t.Errorf("the root has a key of %s and a signature of %v, want P-384 and SHA-384", alg, root.SignatureAlgorithm)
 	}
 }

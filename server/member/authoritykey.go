@@ -37,7 +37,7 @@ func (m *member) x509Key() func(context.Context, identity.Algorithm) (crypto.Sig
 		key, err := m.openSigner(ctx, uri, nil)
 		// Only a token can create a key. Asking a cloud's KMS again would give the same answer.
 		if create != "" && errors.Is(err, identity.ErrNotFound) && strings.HasPrefix(uri, "pkcs11:") {
-			key, err = kmskey.OpenOrCreate(ctx, uri)
+			key, err = kmskey.OpenOrCreate(ctx, uri, create)
 		}
 		if err != nil {
 			return nil, "", fmt.Errorf("opening ca.key: %w", err)

@@ -11,6 +11,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/ca/kmskey"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/internal/keys/hsm/hsmtest"
 	"countersign.io/countersign/internal/task/probe"
@@ -74,7 +75,7 @@ func testProbesWithRejectedPIN(t *testing.T, dir string, tok hsmtest.Token) {
 	m := &member{c: &config.Server{}, data: &datadir.Dir{}, openKMS: kmskey.Open}
 	m.c.CA.Key, m.c.Backup.Key = tok.URI("ca"), tok.URI("backup")
 	writePIN(tok.PIN)
-	if _, err := kmskey.Create(t.Context(), m.c.CA.Key); err != nil {
+	if _, err := kmskey.Create(t.Context(), m.c.CA.Key, identity.P256); err != nil {
 		t.Fatal(err)
 	}
 	uses := map[string]func() error{

@@ -4,6 +4,7 @@ package hsm
 
 import (
 	"crypto"
+	"crypto/elliptic"
 	"fmt"
 )
 
@@ -35,4 +36,4 @@ func (k *AES) Decrypt(_, _ []byte) ([]byte, error) { return nil, Available() }
 func OpenSigner(URI) (crypto.Signer, error) { return nil, Available() }
 
 // CreateSigner fails: this build has no cgo.
-func CreateSigner(URI) (crypto.Signer, error) { return nil, Available() }
+func CreateSigner(URI, elliptic.Curve) (crypto.Signer, error) { return nil, Available() }

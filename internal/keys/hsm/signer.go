@@ -17,14 +17,14 @@ import (
 	"github.com/miekg/pkcs11"
 )
 
-// signer is a P-256 key in a token.
+// signer is an ECDSA key in a token.
 type signer struct {
 	m   *module
 	pub *ecdsa.PublicKey
 }
 
-// OpenSigner finds a P-256 key pair, or fails with ErrNoKey or ErrKeyType. The private key stays in the token. The
-// signer may be used for as long as the process lives: each signature has a session of its own.
+// OpenSigner finds a P-256 or P-384 key pair, or fails with ErrNoKey or ErrKeyType. The private key stays in the token.
+// The signer may be used for as long as the process lives: each signature has a session of its own.
 func OpenSigner(u URI) (crypto.Signer, error) {
 	m, err := load(u)
 	if err != nil {
@@ -37,8 +37,9 @@ func OpenSigner(u URI) (crypto.Signer, error) {
 	return &signer{m, pub}, nil
 }
 
-// CreateSigner generates a non-extractable P-256 key pair. It fails with ErrExists if a key has the URI's label and ID.
-func CreateSigner(u URI) (crypto.Signer, error) {
+// CreateSigner generates a non-extractable key pair on P-256 or P-384. It fails with ErrExists if a key has the URI's
+// label and ID.
+func CreateSigner(u URI, curve elliptic.Curve) (crypto.Signer, error) {
 	m, err := load(u)
 	if err != nil {
 		return nil, err
@@ -50,7 +51,7 @@ func CreateSigner(u URI) (crypto.Signer, error) {
 		} else if !errors.Is(err, ErrNoKey) {
 			return nil, err
 		}
-		if err := makePair(s); err != nil {
+		if err := makePair(s, curve); err != nil {
 			return nil, err
 		}
 		return findPair(s)
@@ -61,12 +62,18 @@ func CreateSigner(u URI) (crypto.Signer, error) {
 	return &signer{m, pub}, nil
 }
 
-func p256OID() asn1.ObjectIdentifier { return asn1.ObjectIdentifier{1, 2, 840, 10045, 3, 1, 7} }
+// curves has each supported curve by its CKA_EC_PARAMS, which is its object identifier in DER.
+var curves = map[string]elliptic.Curve{
+	"\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07": elliptic.P256(), // 1.2.840.10045.3.1.7
+	"\x06\x05\x2b\x81\x04\x00\x22":             elliptic.P384(), // 1.3.132.0.34
+}
 
-func makePair(s *session) error {
-	params, err := asn1.Marshal(p256OID())
-	if err != nil {
-		return err
+func makePair(s *session, curve elliptic.Curve) error {
+	var params []byte
+	for oid, c := range curves {
+		if c == curve {
+			params = []byte(oid)
+		}
 	}
 	id := s.uri.ID
 	if len(id) == 0 {
@@ -78,7 +85,7 @@ func makePair(s *session) error {
 			pkcs11.NewAttribute(pkcs11.CKA_TOKEN, true),
 			pkcs11.NewAttribute(pkcs11.CKA_LABEL, s.uri.Object), pkcs11.NewAttribute(pkcs11.CKA_ID, id))
 	}
-	_, _, err = s.ctx.GenerateKeyPair(s.handle,
+	_, _, err := s.ctx.GenerateKeyPair(s.handle,
 		[]*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_EC_KEY_PAIR_GEN, nil)},
 		common(pkcs11.NewAttribute(pkcs11.CKA_CLASS, pkcs11.CKO_PUBLIC_KEY),
 			pkcs11.NewAttribute(pkcs11.CKA_VERIFY, true), pkcs11.NewAttribute(pkcs11.CKA_EC_PARAMS, params)),
@@ -86,7 +93,8 @@ func makePair(s *session) error {
 			pkcs11.NewAttribute(pkcs11.CKA_SIGN, true), pkcs11.NewAttribute(pkcs11.CKA_PRIVATE, true),
 			pkcs11.NewAttribute(pkcs11.CKA_SENSITIVE, true), pkcs11.NewAttribute(pkcs11.CKA_EXTRACTABLE, false)))
 	if err != nil {
-		return fmt.Errorf("%w: creating P-256 key %s in %s: %w", ErrToken, s.uri.key(), s.uri.token(), err)
+		return fmt.Errorf("%w: creating %s key %s in %s: %w",
+			ErrToken, curve.Params().Name, s.uri.key(), s.uri.token(), err)
 	}
 	return nil
 }
@@ -101,7 +109,8 @@ func findPair(s *session) (*ecdsa.PublicKey, error) {
 	if err != nil {
 		return nil, fmt.Errorf("reading the public key: %w", err)
 	}
-	wrong := fmt.Errorf("%w: key %s of %s is not an ECDSA P-256 key", ErrKeyType, s.uri.key(), s.uri.token())
+	wrong := fmt.Errorf("%w: key %s of %s is not an ECDSA key on P-256 or P-384",
+		ErrKeyType, s.uri.key(), s.uri.token())
 	if kind, ok := s.number(private, pkcs11.CKA_KEY_TYPE); !ok || kind != pkcs11.CKK_EC {
 		return nil, wrong
 	}
@@ -111,8 +120,8 @@ func findPair(s *session) (*ecdsa.PublicKey, error) {
 	if err != nil || len(got) != 2 {
 		return nil, fmt.Errorf("%w: reading key %s of %s: %w", ErrToken, s.uri.key(), s.uri.token(), errors.Join(err))
 	}
-	var oid asn1.ObjectIdentifier
-	if rest, err := asn1.Unmarshal(got[0].Value, &oid); err != nil || len(rest) > 0 || !oid.Equal(p256OID()) {
+	curve, ok := curves[string(got[0].Value)]
+	if !ok {
 		return nil, wrong
 	}
 	point := got[1].Value // a DER OCTET STRING, although some tokens return the bare point
@@ -120,7 +129,7 @@ func findPair(s *session) (*ecdsa.PublicKey, error) {
 	if rest, err := asn1.Unmarshal(point, &inner); err == nil && len(rest) == 0 {
 		point = inner
 	}
-	pub, err := ecdsa.ParseUncompressedPublicKey(elliptic.P256(), point)
+	pub, err := ecdsa.ParseUncompressedPublicKey(curve, point)
 	if err != nil {
 		return nil, wrong
 	}
@@ -137,6 +146,7 @@ func (k *signer) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byt
 			"is a bug in the calling program")
 	}
 	digest = bytes.Clone(digest)
+	size := k.pub.Params().BitSize / 8
 	raw, err := withTimeout(k.m, func(s *session) ([]byte, error) {
 		h, err := s.findOne(pkcs11.CKO_PRIVATE_KEY)
 		if err != nil {
@@ -147,7 +157,7 @@ func (k *signer) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byt
 			return nil, fmt.Errorf("%w: signing in %s: %w", ErrToken, s.uri.token(), err)
 		}
 		// CKM_ECDSA takes what fits the curve; a longer digest is cut by the caller (FIPS 186-5 section 6.4.1).
-		sig, err := s.ctx.Sign(s.handle, digest[:min(len(digest), 32)])
+		sig, err := s.ctx.Sign(s.handle, digest[:min(len(digest), size)])
 		if err != nil {
 			return nil, fmt.Errorf("%w: signing in %s: %w", ErrToken, s.uri.token(), err)
 		}
@@ -156,11 +166,12 @@ func (k *signer) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byt
 	if err != nil {
 		return nil, err
 	}
-	if len(raw) != 64 {
-		return nil, fmt.Errorf("%w: the HSM returned a signature of %d bytes, expected 64. Check that the HSM "+
-			"supports ECDSA P-256", ErrToken, len(raw))
+	if len(raw) != 2*size {
+		return nil, fmt.Errorf("%w: the HSM returned a signature of %d bytes, expected %d. Check that the HSM "+
+			"supports ECDSA %s", ErrToken, len(raw), 2*size, k.pub.Params().Name)
 	}
-	sig, err := asn1.Marshal(struct{ R, S *big.Int }{new(big.Int).SetBytes(raw[:32]), new(big.Int).SetBytes(raw[32:])})
+	r, s := new(big.Int).SetBytes(raw[:size]), new(big.Int).SetBytes(raw[size:])
+	sig, err := asn1.Marshal(struct{ R, S *big.Int }{r, s})
 	if err != nil {
 		return nil, err
 	}

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"crypto"
 	"crypto/ecdsa"
+	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/sha256"
 	"errors"
@@ -120,7 +121,7 @@ func TestTokenFaults(t *testing.T) {
 		}
 		return strings.Replace(tok.URI("kek"), tok.PINFile, p, 1)
 	}
-	if _, err := CreateSigner(uri(t, tok.URI("pair"))); err != nil {
+	if _, err := CreateSigner(uri(t, tok.URI("pair")), elliptic.P256()); err != nil {
 		t.Fatal(err)
 	}
 	small := func(s *session) error {
@@ -200,7 +201,7 @@ func TestTokenFaults(t *testing.T) {
 
 func TestSigner(t *testing.T) {
 	tok := hsmtest.New(t)
-	made, err := CreateSigner(uri(t, tok.URI("ca")))
+	made, err := CreateSigner(uri(t, tok.URI("ca")), elliptic.P256())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -219,36 +220,36 @@ func TestSigner(t *testing.T) {
 	if _, err := k.Sign(rand.Reader, []byte("no digest"), crypto.SHA256); err == nil {
 		t.Error("signed what is no digest")
 	}
-	if _, err := CreateSigner(uri(t, tok.URI("ca"))); !errors.Is(err, ErrExists) {
+	if _, err := CreateSigner(uri(t, tok.URI("ca")), elliptic.P256()); !errors.Is(err, ErrExists) {
 		t.Errorf("made a second key of the name: %v", err)
 	}
 	if _, err := OpenSigner(uri(t, tok.URI("none"))); !errors.Is(err, ErrNoKey) {
 		t.Errorf("opened what is not there: %v", err)
 	}
 	if s, ok := k.(*signer); ok {
-		p384 := uri(t, tok.URI("p384"))
-		m, err := load(p384)
+		p521 := uri(t, tok.URI("p521"))
+		m, err := load(p521)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if err := m.withSession(func(s *session) error {
-			oid := []byte{0x06, 0x05, 0x2b, 0x81, 0x04, 0x00, 0x22}
+			oid := []byte{0x06, 0x05, 0x2b, 0x81, 0x04, 0x00, 0x23}
 			_, _, err := s.ctx.GenerateKeyPair(s.handle,
 				[]*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_EC_KEY_PAIR_GEN, nil)},
 				[]*pkcs11.Attribute{
-					pkcs11.NewAttribute(pkcs11.CKA_LABEL, "p384"), pkcs11.NewAttribute(pkcs11.CKA_TOKEN, true),
+					pkcs11.NewAttribute(pkcs11.CKA_LABEL, "p521"), pkcs11.NewAttribute(pkcs11.CKA_TOKEN, true),
 					pkcs11.NewAttribute(pkcs11.CKA_EC_PARAMS, oid),
 				},
 				[]*pkcs11.Attribute{
-					pkcs11.NewAttribute(pkcs11.CKA_LABEL, "p384"), pkcs11.NewAttribute(pkcs11.CKA_TOKEN, true),
+					pkcs11.NewAttribute(pkcs11.CKA_LABEL, "p521"), pkcs11.NewAttribute(pkcs11.CKA_TOKEN, true),
 					pkcs11.NewAttribute(pkcs11.CKA_SIGN, true),
 				})
 			return err
 		}); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := OpenSigner(p384); !errors.Is(err, ErrKeyType) {
-			t.Errorf("a key on P-384: %v", err)
+		if _, err := OpenSigner(p521); !errors.Is(err, ErrKeyType) {
+			t.Errorf("a key on P-521: %v", err)
 		}
 		_ = s
 	}
@@ -260,7 +261,7 @@ func TestTokenConcurrently(t *testing.T) {
 	if _, err := k.Encrypt([]byte("x"), nil); err != nil {
 		t.Fatal(err)
 	}
-	signer, err := CreateSigner(uri(t, tok.URI("ca")))
+	signer, err := CreateSigner(uri(t, tok.URI("ca")), elliptic.P256())
 	if err != nil {
 		t.Fatal(err)
 	}
