@@ -91,7 +91,9 @@ func TestSignalGoesOnlyToAProcessFromBeforeTheChangeAndThePIDFile(t *testing.T) 
 	must(t, os.Chtimes(h.PIDFile, time.Time{}, time.Now().Add(-time.Hour)))
 	unset := changeNow() // the clock was set only after the command had started, but before the file was written
 	unset.bootedAt = time.Unix(0, 0)
-	for _, c := range []change{before, changeNow(), unset} {
+	late := changeNow() // the clock jumped by an hour before the file was written, and that hour has passed since
+	late.bootedAt, late.steadyUntil = bootTime().Add(-time.Hour), time.Now().Add(-3*time.Hour)
+	for _, c := range []change{before, changeNow(), unset, late} {
 		if err := h.sendSignal(c); !h.findsNobody(err) {
 			t.Errorf("got %v for a process that is younger than the PID file, want it to be a stranger", err)
 		}
@@ -102,8 +104,26 @@ func TestSignalGoesOnlyToAProcessFromBeforeTheChangeAndThePIDFile(t *testing.T) 
 
 	jumped := changeNow() // the clock has jumped ahead by an hour since the program wrote its PID file
 	jumped.bootedAt = newReloader(nil, nil, nil, 0).last.bootedAt.Add(-time.Hour)
+	jumped.noteClock(time.Now().Add(-time.Hour))
 	must(t, h.sendSignal(jumped))
 	eventually(t, "the signal arrives", func() bool { return reloads() == 1 })
+}
+
+func TestEarlierClockDatesOnlyFilesFromBeforeTheJump(t *testing.T) {
+	const jump = time.Hour
+	c := change{bootedAt: bootTime().Add(-jump)}
+	before := time.Now().Add(-jump)
+	c.noteClock(before)
+	started := uptime()
+	after := time.Now()
+	c.noteClock(after)
+
+	if !c.couldHaveWritten(started-time.Second, before) {
+		t.Error("the program that wrote its file before the jump counts as a stranger")
+	}
+	if c.couldHaveWritten(started+time.Minute, after) {
+		t.Error("a process passes that started a minute after a file was written after the jump")
+	}
 }
 
 func TestProgramThatStartsAfterTheChangeEndsThePendingSignal(t *testing.T) {

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"countersign.io/countersign/internal/times"
 )
 
 // A signal can stay pending for days, and the kernel reuses PIDs. Most signals kill a process that does not expect
@@ -22,6 +24,18 @@ type change struct {
 	// bootedAt is the machine's boot by the wall clock, as that was set when this command started. If the clock has
 	// jumped ahead since, as after the pause of a virtual machine, every process seems younger than its PID file.
 	bootedAt time.Time
+	// steadyUntil is the latest time that the clock is known to have shown before it jumped ahead.
+	steadyUntil time.Time
+}
+
+// clockPrecision allows for the coarse clock that file systems use.
+const clockPrecision = 50 * time.Millisecond
+
+// noteClock takes a reading of the wall clock.
+func (c *change) noteClock(now time.Time) {
+	if now = now.Round(0); now.Sub(c.bootedAt)-uptime() < clockPrecision {
+		c.steadyUntil = now
+	}
 }
 
 // uptime reads the clock by which the kernel dates the start of a process. Nobody can set that clock.
@@ -50,14 +64,16 @@ func startOf(pid int) (time.Duration, error) {
 
 // couldHaveWritten reports whether a process had started when a file was last written.
 func (c change) couldHaveWritten(started time.Duration, written time.Time) bool {
-	precision := 50 * time.Millisecond // file systems use a coarse clock
-	if written.Nanosecond() == 0 {     // and some keep only whole or even seconds
+	precision := clockPrecision
+	if written.Nanosecond() == 0 { // some file systems keep only whole or even seconds
 		precision = 2 * time.Second
 	}
-	// The earlier clock cannot have dated a file that would still be in its future. Without that limit, every stranger
-	// would pass on a machine that has booted in 1970.
-	byEarlierClock, byCurrentClock := written.Sub(c.bootedAt), written.Sub(bootTime())
-	return byCurrentClock > started-precision || (byEarlierClock > started-precision && byEarlierClock <= uptime())
+	// A file from after the jump would seem younger by the earlier clock, and so would let a stranger pass.
+	bootedAt := bootTime()
+	if !written.After(c.steadyUntil) {
+		bootedAt = times.Earlier(bootedAt, c.bootedAt)
+	}
+	return written.Sub(bootedAt) > started-precision
 }
 
 // runsAs reports whether uid is the real user of a process, and so could signal it without our help.

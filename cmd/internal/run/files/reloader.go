@@ -28,10 +28,20 @@ type reloader struct {
 }
 
 func newReloader(hooks []Hook, program *child, log *slog.Logger, minRetry time.Duration) *reloader {
-	return &reloader{
+	r := &reloader{
 		hooks: hooks, child: program, log: log, minRetry: minRetry, wake: retry.NewSignal(),
 		last: change{bootedAt: bootTime()},
 	}
+	r.noteClock()
+	return r
+}
+
+// noteClock must be called regularly. A program that wrote its PID file between the last call and a jump of the clock
+// looks like a stranger.
+func (r *reloader) noteClock() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.last.noteClock(time.Now())
 }
 
 // changed makes all reloads due, for files that have changed so long ago. It never blocks.
