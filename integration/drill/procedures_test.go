@@ -24,6 +24,7 @@ func procedures() []procedure {
 
 		{name: "rotate", run: (*drill).rotateRoot, concerns: holders},
 		{name: "rotate-jwt", run: (*drill).rotateJWTKey, concerns: holders},
+		{name: "algorithm", run: (*drill).changeAlgorithm, present: "member " + holders},
 		{name: "taint", run: (*drill).taint, concerns: holders},
 		{name: "taint-jwt", run: (*drill).taintJWTKey, concerns: holders},
 		{name: "replace-root", run: (*drill).replaceRoot, present: "member", concerns: holders},

@@ -53,6 +53,28 @@ func (d *drill) rotateJWTKey() {
 	d.saveBackup(d.member())
 }
 
+// changeAlgorithm takes both authorities to P-384, to ML-DSA and back. It leaves out ML-DSA if a part has programs that
+// cannot verify it, or that would need steps of their own.
+func (d *drill) changeAlgorithm() {
+	algorithms := []string{"ec-p384", "ml-dsa-65", "ec-p256"}
+	if slices.ContainsFunc(d.plan.parts, func(part string) bool { return part != "envoy" }) {
+		algorithms = []string{"ec-p384", "ec-p256"}
+	}
+	for _, algorithm := range algorithms {
+		command := d.manual.command("operate/algorithms: --algorithm ml-dsa-65 --accept --watch")
+		if algorithm != "ml-dsa-65" {
+			command = d.manual.command("operate/algorithms: --algorithm ec-p384 --watch", "ec-p384", algorithm)
+		}
+		d.member().run(command)
+		d.member().run(command + " --kind jwt")
+		if listed := d.member().query("countersign authority list"); !strings.Contains(listed, algorithm) {
+			d.fault("the rotations are done, but no authority has %s: %s", algorithm, listed)
+		}
+	}
+	d.pins = []string{d.pin()} // earlier ones last through fewer rotations with ML-DSA
+	d.saveBackup(d.member())
+}
+
 func (d *drill) taintCommand() string {
 	return d.manual.command("fix/stolen-authority: taint --now --watch") + " " +
 		d.manual.command("operate/rotation: --use-deadline 5m", "5m", "30s")
