@@ -47,8 +47,8 @@ func (b *Bundle) Without(digests []string) *Bundle {
 // ForJSON returns the part of the bundle that programs may get as JSON Web Keys.
 func (b *Bundle) ForJSON() *Bundle { return b.Without(b.HeldBack) }
 
-// ForWorkloads returns the stored bundle as workloads get it, or nil if there is none.
-func (f *Federation) ForWorkloads() *Bundle {
+// TrustBundle returns the stored bundle as workloads get it, or nil if there is none.
+func (f *Federation) TrustBundle() *Bundle {
 	td, err := spiffeid.TrustDomainFromString(f.TrustDomain)
 	if err != nil || f.Bundle == nil {
 		return nil

@@ -30,7 +30,7 @@ type (
 )
 
 // federatedBundle makes the *identity.Bundle that Federated returns; nil if the relationship has none.
-func federatedBundle(f *identity.Federation) any { return f.ForWorkloads() }
+func federatedBundle(f *identity.Federation) any { return f.TrustBundle() }
 
 // levelOfFederation ignores ML-DSA roots, because release 0.11.0 could store them from a PEM file.
 func levelOfFederation(f *identity.Federation) uint32 {

@@ -71,8 +71,8 @@ func marshalDiscovery(issuer string, b *identity.Bundle) ([]byte, error) {
 		return nil, fmt.Errorf("creating the OIDC discovery document: %w", err)
 	}
 
-	// Some consumers read this list only once, so it names ES384 before any key has it. ML-DSA is named only beside such
-	// a key, because few consumers know it.
+	// Some consumers read this list only once, so it names ES384 before any key has it. ML-DSA is named only beside
+	// such a key, because few consumers know it.
 	algorithms := []string{string(jose.ES256), string(jose.ES384), string(jose.RS256)}
 	if slices.ContainsFunc(slices.Collect(maps.Values(b.ForJSON().JWT)), identity.IsPostQuantum) {
 		algorithms = append(algorithms, string(jose.MLDSA44), string(jose.MLDSA65), string(jose.MLDSA87))

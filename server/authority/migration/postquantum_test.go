@@ -29,7 +29,8 @@ func TestSPIREMovesToPostQuantum(t *testing.T) {
 	has := func(stored, inJSON int, finding string) {
 		t.Helper()
 		b := w.State.WorkloadBundle()
-		if got, shown := len(b.PostQuantumKeys()), len(b.ForJSON().PostQuantumKeys()); got != stored || shown != inJSON {
+		got, shown := len(b.PostQuantumKeys()), len(b.ForJSON().PostQuantumKeys())
+		if got != stored || shown != inJSON {
 			t.Errorf("workloads get %d ML-DSA keys, %d of them as JSON; want %d and %d", got, shown, stored, inJSON)
 		}
 		if got := w.findings(); !strings.Contains(got, finding) || strings.Contains(got, " holds ") != (inJSON == 0) {

@@ -225,7 +225,8 @@ func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 	}
 	_, ignored, err := s.checkLink(ctx, m)
 	for _, note := range ignored {
-		add(checks.Warning, note, "do not let SPIRE sign with such a key, because workloads here would reject its SVIDs")
+		add(checks.Warning, note,
+			"do not let SPIRE sign with such a key, because workloads here would reject its SVIDs")
 	}
 	if err != nil {
 		add(checks.Warning, "cannot exchange keys with SPIRE, so calls will fail after SPIRE's next rotation: "+

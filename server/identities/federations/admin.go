@@ -288,7 +288,7 @@ func (s *Service) relationshipToWire(f *identity.Federation, whole bool) *adminv
 		out.RefreshHint = durationpb.New(b.RefreshHint)
 	}
 	if whole {
-		out.Bundle = api.BundleToWire(f.ForWorkloads())
+		out.Bundle = api.BundleToWire(f.TrustBundle())
 	}
 	return out
 }

@@ -37,7 +37,9 @@ func (s *Service) fit(td string, b *identity.Bundle) (_ identity.FederatedBundle
 	}
 
 	b = b.Without(excess)
-	return identity.FederatedBundle{Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT}, warnings
+	return identity.FederatedBundle{
+		Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT,
+	}, warnings
 }
 
 // sameLiveKeys reports whether a partner still publishes the stored keys. It ignores expired roots, which a fetch
