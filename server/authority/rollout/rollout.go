@@ -101,6 +101,7 @@ type Records interface {
 	Authorities() []identity.Authority
 	Federations() []identity.Federation
 	KubeClusters() []identity.KubeCluster
+	Migration() *identity.Migration
 }
 
 // List derives the holders from this member's state and configuration. It stores nothing, and asks no other member.

@@ -13,11 +13,18 @@ func (l *List) Unasked(kind identity.AuthorityKind, parties map[string]livesvids
 	add := func(h Holder, why string) { all = append(all, Status{Holder: h, State: CannotKnow, Why: why}) }
 	needs := "it must be able to verify ML-DSA certificates"
 	programs := "(those that use their SVIDs themselves, such as SDK programs, Envoy and databases)"
+	support := "each of them needs support for ML-DSA"
 	if kind == identity.AuthorityJWT {
 		needs = "it must be able to verify ML-DSA tokens. Some libraries reject a whole key set that has one such key"
 		programs = "(those that verify JWT-SVIDs themselves, such as SDK programs, Envoy and Vault)"
+	} else {
+		support += ". Even then, a program on OpenSSL cannot present its SVID to a Go program"
 	}
-	add(Holder{Kind: Programs, Name: programs, Group: true}, "each of them needs support for ML-DSA")
+	add(Holder{Kind: Programs, Name: programs, Group: true}, support)
+	if l.Records != nil && l.Records.Migration().Active() {
+		add(Holder{Kind: Programs, Name: "(SPIRE and its workloads)", Group: true}, "they get our keys during the "+
+			"move. An older SPIRE, such as 1.15, rejects a bundle with an ML-DSA key, so finish the move first")
+	}
 
 	agents := l.Agents()
 	superseded := node.Superseded(agents)
