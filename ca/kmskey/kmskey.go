@@ -51,27 +51,47 @@ func Open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 // Create generates a key at uri, where none may exist yet, and opens it. It supports only PKCS#11 tokens, because a
 // cloud key's access policy must be decided before the key exists.
 func Create(_ context.Context, uri string, alg identity.Algorithm) (*Key, error) {
-	scheme, _, _ := strings.Cut(uri, ":")
-	if scheme != "pkcs11" {
-		return nil, fmt.Errorf("creating a key at %s: %w: Countersign can only create PKCS#11 keys. Create an ECDSA "+
-			"P-256 signing key with the cloud's own tools, allow every member to use it, and configure its URI",
-			show(uri), identity.ErrInvalid)
-	}
-	u, err := hsm.ParseURI(uri)
+	u, curve, err := planKey(uri, alg)
 	if err != nil {
-		return nil, fmt.Errorf("creating a key at %s: %w", show(uri), sentinel(err))
-	}
-	curves := map[identity.Algorithm]elliptic.Curve{identity.P256: elliptic.P256(), identity.P384: elliptic.P384()}
-	curve, ok := curves[alg]
-	if !ok {
-		return nil, fmt.Errorf("creating a key at %s: %w: a key in a PKCS#11 token must be %s or %s, not %s",
-			show(uri), identity.ErrInvalid, identity.P256, identity.P384, alg)
+		return nil, err
 	}
 	s, err := hsm.CreateSigner(u, curve)
 	if err != nil {
 		return nil, fmt.Errorf("creating a key at %s: %w", show(uri), sentinel(err))
 	}
 	return &Key{s, uri}, nil
+}
+
+// CheckCreate says why Create would fail for the place or the algorithm. It changes nothing.
+func CheckCreate(uri string, alg identity.Algorithm) error {
+	u, curve, err := planKey(uri, alg)
+	if err != nil {
+		return err
+	}
+	if err := hsm.CheckCurveSize(u, uint(curve.Params().BitSize)); err != nil {
+		return fmt.Errorf("cannot create a key at %s: %w", show(uri), sentinel(err))
+	}
+	return nil
+}
+
+// planKey returns the token and the curve for a new key.
+func planKey(uri string, alg identity.Algorithm) (hsm.URI, elliptic.Curve, error) {
+	if !strings.HasPrefix(uri, "pkcs11:") {
+		return hsm.URI{}, nil, fmt.Errorf("creating a key at %s: %w: Countersign can only create PKCS#11 keys. "+
+			"Create an ECDSA P-256 signing key with the cloud's own tools, allow every member to use it, and "+
+			"configure its URI", show(uri), identity.ErrInvalid)
+	}
+	u, err := hsm.ParseURI(uri)
+	if err != nil {
+		return u, nil, fmt.Errorf("creating a key at %s: %w", show(uri), sentinel(err))
+	}
+	curves := map[identity.Algorithm]elliptic.Curve{identity.P256: elliptic.P256(), identity.P384: elliptic.P384()}
+	curve, ok := curves[alg]
+	if !ok {
+		return u, nil, fmt.Errorf("creating a key at %s: %w: a key in a PKCS#11 token must be %s or %s, not %s",
+			show(uri), identity.ErrInvalid, identity.P256, identity.P384, alg)
+	}
+	return u, curve, nil
 }
 
 // Match checks that a record's URI (theirs) names the same key as the configured one (own). It returns the URI to open:

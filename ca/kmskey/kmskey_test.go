@@ -159,6 +159,12 @@ func TestTokenSignsCertificatesWithP384(t *testing.T) {
 	if _, err := OpenOrCreate(t.Context(), tok.URI("ca"), identity.MLDSA65); !errors.Is(err, identity.ErrInvalid) {
 		t.Errorf("creating an ML-DSA key: got the error %v, want ErrInvalid", err)
 	}
+	if err := CheckCreate("awskms:key-id=k", identity.P384); !errors.Is(err, identity.ErrInvalid) {
+		t.Errorf("asking about a key in a cloud: got the error %v, want ErrInvalid", err)
+	}
+	if err := CheckCreate(tok.URI("ca"), identity.P384); err != nil {
+		t.Errorf("asking about a P-384 key: %v", err)
+	}
 	if _, err := OpenOrCreate(t.Context(), tok.URI("ca"), identity.P384); err != nil {
 		t.Fatal(err)
 	}

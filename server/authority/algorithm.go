@@ -132,8 +132,10 @@ func (s *Service) checkExternalKey(ctx context.Context, r *identity.Rotation) er
 		return checkKeyHas(key, cmp.Or(r.Algorithm, kept))
 	case r.Algorithm == "" && kept.PostQuantum():
 		return errExternalPostQuantum
-	case r.Algorithm == "", errors.Is(err, identity.ErrNotFound):
+	case r.Algorithm == "":
 		return nil
+	case errors.Is(err, identity.ErrNotFound):
+		err = s.cfg.Keys.CheckCreate(r.Algorithm)
 	}
 	return outsideError(err)
 }

@@ -34,6 +34,8 @@ type KeySettings struct {
 	// X509Key opens the x509 authority's key in a KMS or HSM. It creates a missing key with the algorithm create,
 	// unless that is empty. nil: the leader generates a key and seals it.
 	X509Key func(ctx context.Context, create identity.Algorithm) (key crypto.Signer, uri string, err error)
+	// CheckCreate says why X509Key could not create a key with the algorithm. It is needed beside X509Key.
+	CheckCreate func(identity.Algorithm) error
 	// NewX509Key reports whether X509Key opens a different key than the one at this URI; nil: it does not.
 	NewX509Key   func(uri string) bool
 	AuthorityTTL time.Duration // 0: one year

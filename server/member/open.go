@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/ca"
+	"countersign.io/countersign/ca/kmskey"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/raft"
@@ -237,6 +238,7 @@ func (m *member) replicate(ctx context.Context) error {
 				Open: m.openKey, X509Key: m.x509Key(), NewX509Key: m.newX509Key(), AuthorityTTL: c.CA.TTL,
 				X509Algorithm: identity.Algorithm(c.CA.Algorithm), JWTAlgorithm: c.CA.JWTKeyType(),
 				NameConstraint: c.CA.NameConstraint,
+				CheckCreate:    func(alg identity.Algorithm) error { return kmskey.CheckCreate(c.CA.Key, alg) },
 			},
 			Upstream: up, PublishAhead: m.publishAhead, Uploaded: m.newPublisher(),
 			Settle: c.CA.Settle, ConnectUpstream: m.connectUpstream,

@@ -37,3 +37,6 @@ func OpenSigner(URI) (crypto.Signer, error) { return nil, Available() }
 
 // CreateSigner fails: this build has no cgo.
 func CreateSigner(URI, elliptic.Curve) (crypto.Signer, error) { return nil, Available() }
+
+// CheckCurveSize fails: this build has no cgo.
+func CheckCurveSize(URI, uint) error { return Available() }

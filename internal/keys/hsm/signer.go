@@ -62,6 +62,28 @@ func CreateSigner(u URI, curve elliptic.Curve) (crypto.Signer, error) {
 	return &signer{m, pub}, nil
 }
 
+// CheckCurveSize fails with ErrKeyType if the token says that it cannot sign on a curve of so many bits. It creates
+// nothing, because some tokens have no temporary keys.
+func CheckCurveSize(u URI, bits uint) error {
+	m, err := load(u)
+	if err != nil {
+		return err
+	}
+	info, err := withTimeout(m, func(s *session) (pkcs11.MechanismInfo, error) {
+		info, err := s.ctx.GetMechanismInfo(s.slot, []*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_ECDSA, nil)})
+		if err != nil {
+			return info, fmt.Errorf("%w: asking %s about ECDSA: %w", ErrToken, u.token(), err)
+		}
+		return info, nil
+	})
+	// A limit below P-256 means that the token states none, or not in bits.
+	if err == nil && info.MaxKeySize >= 256 && info.MaxKeySize < bits {
+		return fmt.Errorf("%w: %s supports ECDSA keys of at most %d bits, but this key needs %d. Keep the "+
+			"algorithm, or set ca.key to a key in another HSM", ErrKeyType, u.token(), info.MaxKeySize, bits)
+	}
+	return err
+}
+
 // curves has each supported curve by its CKA_EC_PARAMS, which is its object identifier in DER.
 var curves = map[string]elliptic.Curve{
 	"\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07": elliptic.P256(), // 1.2.840.10045.3.1.7

@@ -377,3 +377,13 @@ func TestGuardOpensOnceWithARefusedPIN(t *testing.T) {
 		t.Errorf("with the right PIN: %v after %d logins, want success after 2", err, logins)
 	}
 }
+
+func TestCheckCurveSize(t *testing.T) {
+	u := uri(t, hsmtest.New(t).URI("ca"))
+	if err := CheckCurveSize(u, 384); err != nil {
+		t.Errorf("384 bits: %v", err)
+	}
+	if err := CheckCurveSize(u, 1024); !errors.Is(err, ErrKeyType) {
+		t.Errorf("1024 bits: got the error %v, want ErrKeyType", err)
+	}
+}
