@@ -12,7 +12,8 @@ import (
 // ErrPostQuantum is wrapped by the refusal of an upstream's ML-DSA certificate. Many programs cannot use one, so no
 // renewal may bring it into a chain or a bundle. An admin allows it by moving the cluster's own authority to ML-DSA.
 var ErrPostQuantum = fmt.Errorf("%w: the upstream CA uses ML-DSA, which this cluster accepts only once its own "+
-	"authority does. To see what that change needs, run: `countersign bundle rotate --algorithm ml-dsa-65 --dry-run`",
+	"authority does. For a cluster that has no authority yet, set ca.algorithm to ml-dsa-65 and restart. Otherwise, "+
+	"to see what the change needs, run: `countersign bundle rotate --algorithm ml-dsa-65 --dry-run`",
 	identity.ErrInvalid)
 
 // UsableRoots returns those of an upstream's roots (DER) that can be published. One unusable root would make the whole

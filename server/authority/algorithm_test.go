@@ -11,7 +11,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/protobuf/types/known/timestamppb"
+
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/ca"
@@ -199,6 +202,16 @@ func TestExternalKeyAndTheAlgorithm(t *testing.T) {
 	}
 	_, err = r.change(x509Kind, identity.P384)
 	wantRefusal(t, err, "unplugged")
+
+	r.srv.cfg.Keys.X509Key = func(context.Context, identity.Algorithm) (crypto.Signer, string, error) {
+		return nil, "", identity.ErrNotFound
+	}
+	r.srv.cfg.Keys.CheckCreate = func(identity.Algorithm) error { return nil }
+	_, err = r.change(x509Kind, identity.P384, func(req *adminv1.RotateRequest) { req.DryRun = true })
+	r.State.Must(err)
+	r.srv.cfg.Keys.CheckCreate = func(alg identity.Algorithm) error { return errors.New("it lacks " + string(alg)) }
+	_, err = r.change(x509Kind, identity.P384)
+	wantRefusal(t, err, "it lacks ec-p384")
 	if _, begun := r.srv.rotation(x509Kind); begun {
 		t.Fatal("a refused change has stored a rotation")
 	}
@@ -420,6 +433,32 @@ func TestDownstreamClusterAcknowledgesPostQuantumOnlyOnceAsked(t *testing.T) {
 	if acked := s.loop.report().Acked; acked != sequence || s.postQuantumRoots() != 1 || reported() {
 		t.Errorf("once asked, the cluster has %d ML-DSA roots, acknowledges %d and reports it %v, want one, %d and "+
 			"no finding", s.postQuantumRoots(), acked, reported(), sequence)
+	}
+}
+
+func TestPostQuantumKeyFromBelowIsHeldBackAndReported(t *testing.T) {
+	r := newRotor(t)
+	key, _, err := ca.NewJWTAuthority(identity.MLDSA65, year, r.Now)
+	r.State.Must(err)
+	const below = "spiffe://example.org/below"
+	msg := &downstreamv1.Keys{Keys: []*downstreamv1.Keys_Key{
+		{Kid: key.ID, PublicKey: key.PublicKey, NotAfter: timestamppb.New(key.NotAfter)},
+	}}
+	receive := func() (keys, findings int) {
+		f, err := r.srv.foreignKeys(below, msg)
+		r.State.Must(err)
+		r.srv.downstreams.setReport(below, clusterBelow{heldBack: lacksPostQuantumKey(f, msg)})
+		x := &checks.Report{Now: r.Now}
+		r.srv.examineHeldKeysBelow(x)
+		return len(f.JWT), len(x.Findings)
+	}
+
+	if keys, findings := receive(); keys != 0 || findings != 1 {
+		t.Errorf("unasked: got %d keys and %d findings, want only a finding", keys, findings)
+	}
+	r.rotateTo(identity.AuthorityJWT, identity.MLDSA65)
+	if keys, findings := receive(); keys != 1 || findings != 0 {
+		t.Errorf("once asked: got %d keys and %d findings, want only the key", keys, findings)
 	}
 }
 

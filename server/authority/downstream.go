@@ -6,6 +6,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -26,6 +27,9 @@ import (
 	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/calls/authn"
 	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/checks"
+	"countersign.io/countersign/server/checks/finding"
+	"countersign.io/countersign/server/checks/place"
 )
 
 const (
@@ -66,6 +70,7 @@ type clusterBelow struct {
 	sequence   uint64 // of the bundle that all its parties have
 	reportsUse bool
 	uses       []string // IDs of our authorities that it still uses
+	heldBack   bool     // one of its JWT keys is ML-DSA, and stays out of our bundle
 	// ended says that the report's stream is closed. A follower's probe opens another, but must not revive the report.
 	ended bool
 }
@@ -304,6 +309,7 @@ func (s *Service) receiveKeys(stream grpc.BidiStreamingServer[downstreamv1.Keys,
 		}
 		s.downstreams.setReport(id, clusterBelow{
 			at: s.cfg.Now(), sequence: msg.GetAckedSequence(), reportsUse: msg.GetTells(), uses: msg.GetUses(),
+			heldBack: lacksPostQuantumKey(f, msg),
 		})
 		if s.hasForeign(f) {
 			continue
@@ -387,6 +393,35 @@ func (s *Service) foreignKeys(source string, msg *downstreamv1.Keys) (identity.F
 		f.JWT = append(f.JWT, identity.JWTKey{ID: k.Kid, PublicKey: k.PublicKey, NotAfter: end})
 	}
 	return f, nil
+}
+
+// lacksPostQuantumKey reports whether foreignKeys has left out an ML-DSA key of the message.
+func lacksPostQuantumKey(taken identity.Foreign, msg *downstreamv1.Keys) bool {
+	return slices.ContainsFunc(msg.Keys, func(k *downstreamv1.Keys_Key) bool {
+		return identity.IsPostQuantum(k.PublicKey) &&
+			!slices.ContainsFunc(taken.JWT, func(o identity.JWTKey) bool { return o.ID == k.Kid })
+	})
+}
+
+// examineHeldKeysBelow names the downstream clusters whose ML-DSA JWT keys stay out of the bundle. Only the member that
+// has such a cluster's stream knows of them.
+func (s *Service) examineHeldKeysBelow(x *checks.Report) {
+	d := s.downstreams
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, id := range slices.Sorted(maps.Keys(d.reports)) {
+		if b := d.reports[id]; !b.heldBack || b.ended {
+			continue
+		}
+		x.Put(finding.Finding{
+			Severity: checks.Warning,
+			Subject:  place.General("downstream cluster " + id),
+			Problem: "the downstream cluster has an ML-DSA JWT authority, which this cluster keeps out of its " +
+				"bundle. The workloads here will reject the tokens that it signs",
+			Remedy:  "change this cluster's algorithm too, or have that cluster's admin go back to a classical one",
+			Command: "countersign bundle rotate --kind jwt --algorithm ml-dsa-65 --dry-run",
+		})
+	}
 }
 
 func checkKeyID(id string) error {

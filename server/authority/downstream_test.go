@@ -23,7 +23,7 @@ func FuzzDownstreamKeys(f *testing.F) {
 			return
 		}
 		for _, k := range got.JWT {
-			if _, err := ca.ParsePublicKey(k.PublicKey); err != nil || k.ID == "" || k.NotAfter.IsZero() ||
+			if _, err := ca.ParseLargePublicKey(k.PublicKey); err != nil || k.ID == "" || k.NotAfter.IsZero() ||
 				!k.NotAfter.After(w.srv.cfg.Now()) {
 				t.Fatalf("taken: %+v", k)
 			}

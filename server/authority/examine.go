@@ -315,6 +315,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checks.Report) {
 		s.examinePinChanges(x)
 	}
 	s.examineCopies(x, asked)
+	s.examineHeldKeysBelow(x)
 	for _, kind := range []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT} {
 		r, ok := s.rotation(kind)
 		if !ok || r.Ended() {
