@@ -143,6 +143,32 @@ func TestRotationConfirmations(t *testing.T) {
 	}
 }
 
+// oldMember lists its authorities as release 0.11.0 did, without their algorithm.
+type oldMember struct {
+	adminv1.UnimplementedAdminServer
+}
+
+func (oldMember) ListAuthorities(context.Context, *adminv1.Empty) (*adminv1.ListAuthoritiesResponse, error) {
+	return &adminv1.ListAuthoritiesResponse{
+		Authorities: []*adminv1.ListAuthoritiesResponse_Authority{{Id: "aa", Kind: "x509"}},
+	}, nil
+}
+
+func TestFlagsThatAnOldMemberWouldIgnore(t *testing.T) {
+	socket := serveOnSocket(t, &adminv1.Admin_ServiceDesc, oldMember{})
+	for args, want := range map[string]bool{
+		"bundle rotate --algorithm ec-p384": true,
+		"bundle rollback --now":             true,
+		"bundle rotate":                     false,
+		"bundle rollback":                   false,
+	} {
+		_, _, errOut := runAlone(t, strings.Fields(args+" --socket "+socket))
+		if got := strings.Contains(errOut, "member is too old for --"); got != want {
+			t.Errorf("%s: got %q, want a refusal of the flag: %t", args, errOut, want)
+		}
+	}
+}
+
 func TestStuckRotationAtFollower(t *testing.T) {
 	now := time.Now()
 	earlier, later := timestamppb.New(now.Add(-time.Hour)), timestamppb.New(now.Add(time.Hour))
