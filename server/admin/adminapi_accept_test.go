@@ -236,9 +236,12 @@ func TestOwnerDoesNotLiftADenyThatWasAddedByHand(t *testing.T) {
 	if got := deny("write"); !strings.Contains(got, "no longer managed by git") {
 		t.Errorf("the warnings are %q, want one about the owner", got)
 	}
-	if res, err := w.Send(file("read"), owner, false); err == nil ||
-		!strings.Contains(fmt.Sprint(res, err), "write is no longer denied") {
-		t.Fatalf("the unchanged file gives %v, %v; want a refusal", res, err)
+	res, err := w.Send(file("read"), owner, false)
+	if err != nil || !strings.Contains(fmt.Sprint(res), "this secret policy is skipped") {
+		t.Fatalf("the unchanged file gives %v, %v; want its policy to be skipped", res, err)
+	}
+	if p, _ := w.State.SecretPolicy("pay/", world.SecretsTD+"/web"); p == nil || !slices.Contains(p.Can, secret.Write) {
+		t.Fatalf("policy = %+v, want the deny of write to stay", p)
 	}
 	w.WantChanges("create", "secret_policies: {prefix: lab/, id: '@/web', deny: true}", owner) // and no deletion
 

@@ -108,7 +108,8 @@ func TestWatcherWithUnknownNameHearsOfDenies(t *testing.T) {
 	expect("a deny without an entry", codes.OK)
 	contractors := entry("/contractors", "contractors")
 	expect("an entry for the denied ID", codes.PermissionDenied)
-	w.State.Must(servertest.ErrOf(w.Admin(t).DeleteEntry(t.Context(), &adminv1.NameRequest{Name: contractors.Id})))
+	w.State.Must(servertest.ErrOf(w.Admin(t).DeleteEntry(world.Accepting(t.Context(), "id-changed"),
+		&adminv1.NameRequest{Name: contractors.Id})))
 	expect("that entry's deletion", codes.OK)
 	w.Policy("shop/ /interns read deny")
 	expect("a deny for an existing entry", codes.PermissionDenied)

@@ -31,6 +31,7 @@ type leaderless struct {
 }
 
 func (leaderless) Members() []peers.MemberStatus       { return nil }
+func (leaderless) Authorities() []identity.Authority   { return nil }
 func (leaderless) Bundle() *identity.Bundle            { return &identity.Bundle{} }
 func (l leaderless) Federated(string) *identity.Bundle { return l.held }
 
