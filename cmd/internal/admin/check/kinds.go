@@ -31,8 +31,8 @@ var Kinds = []Kind{
 		"a peer that belongs to another cluster, two processes that run as the same member, or a first member " +
 			"without `cluster.peers`; members' names that DNS cannot resolve"},
 	{"first-start", "",
-		"a `join_token_file`, `backup.restore` or `ca.jwt_algorithm` that disagrees with the member's data; a " +
-			"member on this machine that waits instead of creating a new CA"},
+		"a `join_token_file`, `backup.restore`, `ca.algorithm` or `ca.jwt_algorithm` that disagrees with the " +
+			"member's data; a member on this machine that waits instead of creating a new CA"},
 	{"next-start", "", "settings on a member's disk that would keep it from starting"},
 	{"unloaded-settings", "", "settings on a member's disk that it has not loaded, because it was not restarted"},
 	{"clock", "timedatectl status",
@@ -51,7 +51,8 @@ var Kinds = []Kind{
 			"may still trust a tainted key; a CA pin that will stop working; records and settings with a copy of the " +
 			"root that a rotation does not update; " +
 			"members that see different roots of the upstream CA; entries and federated trust domains that a new " +
-			"chain or a banned root shuts out"},
+			"chain or a banned root shuts out; ML-DSA keys of an upstream or downstream cluster that stay out of " +
+			"the bundle"},
 	{"migration", "countersign migrate spire status", "an unfinished migration from SPIRE"},
 	{"seal", "countersign seal status",
 		"keys that are still encrypted with an old data key, and members that could not decrypt their keyring " +
