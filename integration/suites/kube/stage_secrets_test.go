@@ -141,7 +141,7 @@ func TestStageSecrets(t *testing.T) {
 	synced("db", "db-login", "user:me", "Denied", "password")
 	admin("", "secret policy set shop/mail --can read --guarded"+web)
 	synced("db", "db-login", "", "Denied", "guarded")
-	admin("", "secret policy delete shop/mail"+web)
+	admin("", "secret policy delete shop/mail --accept guard-removed"+web)
 
 	m.OK(here("kubectl delete secretsyncs -n shop --all && " +
 		"kubectl wait -n shop --for=delete secret/db-login --timeout=1m && kubectl get -n shop secret/taken"))
