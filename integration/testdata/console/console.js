@@ -338,7 +338,7 @@ async function lostQuorum(page) {
 
 async function scopedReader(page, input) {
   const expected = {
-    overview: "No problems in your scope", agents: "This is outside your scope", entries: input.web, rules: input.web,
+    overview: "No problems in your scope", agents: "No agent that you may see", entries: input.web, rules: input.web,
     secrets: "shop/key", "secret?name=shop/key": input.web, "services?show=rules": "sa/web", audit: "shop/key",
   };
   await settled(page);
