@@ -169,7 +169,7 @@ func forOIDC(keys []json.RawMessage) bool {
 		var k struct {
 			Use string `json:"use"`
 		}
-		return json.Unmarshal(raw, &k) != nil || k.Use != "" && k.Use != "sig" && k.Use != "enc"
+		return json.Unmarshal(raw, &k) != nil || (k.Use != "" && k.Use != "sig" && k.Use != "enc")
 	})
 }
 
@@ -234,7 +234,7 @@ func addX509(b *identity.Bundle, chain []string) error {
 	if err != nil {
 		return fmt.Errorf("parsing the certificate: %w", err)
 	}
-	if !c.BasicConstraintsValid || !c.IsCA || c.KeyUsage != 0 && c.KeyUsage&x509.KeyUsageCertSign == 0 {
+	if !c.BasicConstraintsValid || !c.IsCA || (c.KeyUsage != 0 && c.KeyUsage&x509.KeyUsageCertSign == 0) {
 		return errors.New("a certificate in the bundle is not a CA certificate, so it cannot be a trusted root")
 	}
 	if c.PublicKeyAlgorithm == x509.UnknownPublicKeyAlgorithm {

@@ -60,7 +60,7 @@ func TestParseNamesIgnoredKeys(t *testing.T) {
 	} {
 		b, err := Parse(p.td, []byte(`{"keys":[`+x509Key(p.root.Raw)+`,`+key+`]}`))
 		if err != nil {
-			t.Fatalf("%s: %v", key, err)
+			t.Fatalf("the document with the key %s is rejected: %v", key, err)
 		}
 		got := strings.Join(b.Ignored, "\n")
 		if len(b.X509) != 1 || len(b.JWT) != 0 || !strings.Contains(got, says) || (got == "") != (says == "") {

@@ -74,8 +74,8 @@ func TestOpenRefuses(t *testing.T) {
 		if _, err := Open(ctx, c.uri, nil); !errors.Is(err, c.want) || strings.Contains(err.Error(), "geheim") {
 			t.Errorf("%s: %v; want %v", name, err, c.want)
 		}
-		if _, err := Create(ctx, c.uri, identity.P256); err == nil && name != "no key" ||
-			err != nil && strings.Contains(err.Error(), "geheim") {
+		if _, err := Create(ctx, c.uri, identity.P256); (err == nil && name != "no key") ||
+			(err != nil && strings.Contains(err.Error(), "geheim")) {
 			t.Errorf("%s: made: %v", name, err)
 		}
 	}

@@ -147,7 +147,8 @@ func (l *defaultLoss) compare(d *identity.Entry) {
 		if !s.matters() || !s.has(s.before[:1], d) || !s.presentsOther() {
 			continue
 		}
-		if *own = s.idOf(s.after[0]); !l.ruleFollows(r, from, to) {
+		*own = s.idOf(s.after[0])
+		if !l.ruleFollows(r, from, to) {
 			l.allowRules.add(ruleName(r), l.seesRule(r))
 			l.note(id, s)
 		}

@@ -67,7 +67,8 @@ func (p *plan) shiftsOf(c view.Change) (all []shift, complete bool) {
 	}
 	// A workload may also match any other entry, whose ID it keeps or comes to present.
 	addAround := func(e *identity.Entry, anyEntry, overtakes bool) {
-		if add(shift{sel: withoutWithdrawn(e.Selectors)}); !anyEntry && !overtakes {
+		add(shift{sel: withoutWithdrawn(e.Selectors)})
+		if !anyEntry && !overtakes {
 			return
 		}
 		compared := 0

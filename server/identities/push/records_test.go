@@ -41,7 +41,8 @@ func TestReportsAreCheckedAndCountOnce(t *testing.T) {
 		m := reportOf(2, proofs)
 		m.Traffic[1].To = web
 		wantRefused(t, p.report(m), "another destination")
-		if m.Traffic[1].To, m.Traffic[1].Kind = db, "x"; !p.report(m).Invalid {
+		m.Traffic[1].To, m.Traffic[1].Kind = db, "x"
+		if !p.report(m).Invalid {
 			t.Error("an unknown kind is not invalid")
 		}
 
@@ -56,14 +57,15 @@ func TestReportsAreCheckedAndCountOnce(t *testing.T) {
 		wantRecorded(t, r.connect("a").report(m))
 		got := log.Find(audit.Connect, audit.OK)
 		if len(got) != 2 || got[1].Details.Get(audit.ReportKey) != m.Id+"-2" {
-			t.Fatalf("%+v", got)
+			t.Fatalf("the records are %+v, want one for each part of the report", got)
 		}
 		if traffic, _ := audit.TrafficOf(&got[0]); !traffic.Last.Equal(end) {
 			t.Errorf("traffic at %v by an SVID that ended at %v", traffic.Last, end)
 		}
 		time.Sleep(identity.MaxTrafficAge)
 		wantRefused(t, p.report(reportOf(1, proofs)), "expired at")
-		if p.report(reportOf(api.MaxReportTraffic+1, proofs)); p.ctx.Err() == nil {
+		p.report(reportOf(api.MaxReportTraffic+1, proofs))
+		if p.ctx.Err() == nil {
 			t.Error("the stream outlives an oversized report")
 		}
 	})

@@ -117,7 +117,8 @@ func TestRotationUpdatesALoginInPlace(t *testing.T) {
 			if again := w.reread(login.Id, held, false); again != "" || !waits() {
 				t.Errorf("with a program that cannot reload: sent %q, waits = %v, want only a wait", again, waits())
 			}
-			if w.reread(login.Id, held, true); waits() {
+			w.reread(login.Id, held, true)
+			if waits() {
 				t.Error("the rotation waits, although the program has the root")
 			}
 

@@ -174,8 +174,9 @@ func (m *Model) put(old, record any, inFull bool) {
 		switch r := record.(type) {
 		case *identity.Entry:
 			e, call := api.EntryToWire(r), adminv1.NewAdminClient(m.Root).UpdateEntry
-			if e.Revision = revision; !inFull {
-				e.Revision = 0
+			e.Revision = 0
+			if inFull {
+				e.Revision = revision
 			}
 			if old == nil {
 				call = adminv1.NewAdminClient(m.Root).CreateEntry

@@ -139,7 +139,7 @@ func TestJoinNeedsOnlyItsTokenAndAddress(t *testing.T) {
 		s.fails("--trust-domain is required") // the token of a cluster below feature level 11
 		result, err := piping(t, s.Answers, text)
 		if err != nil {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("%s: the join failed: %v", name, err)
 		}
 		if told := strings.Contains(fmt.Sprint(result.Next), "saves no backups"); told != (c.clusterKey == "") {
 			t.Errorf("%s: next = %q, want a step about missing backups only without a key", name, result.Next)
