@@ -85,6 +85,7 @@ func TestConsoleOfAShop(t *testing.T) {
 }
 
 func TestConsoleWithALostLeader(t *testing.T) {
+	harness.Slow(t)
 	w := newEmptyConsoleWorld(t, 3)
 	leader := w.Leader(w.Ctx)
 	if leader == nil {

@@ -84,6 +84,7 @@ func (r *faultRun) checkRemembers(m *cluster.Member, want bool) {
 
 // TestFaultDisk has the disk of one member fail, be full, and be slow, by strace.
 func TestFaultDisk(t *testing.T) {
+	harness.Slow(t)
 	f := newFaultWorld(t, 10*time.Minute, "", nil)
 	for _, who := range []string{"leader", "follower"} {
 		for _, c := range []struct {

@@ -99,6 +99,7 @@ func (r *faultRun) killWhen(m *cluster.Member, pattern string) (where string) {
 
 // TestFaultSnapshot kills a member at each step of taking a snapshot, and of getting one from the leader.
 func TestFaultSnapshot(t *testing.T) {
+	harness.Slow(t)
 	f := newHookedWorld(t)
 	runFault(t, f, "kill -9 at each step of taking a snapshot", func(t *testing.T, r *faultRun) {
 		for i, step := range []string{
@@ -144,6 +145,7 @@ func TestFaultSnapshot(t *testing.T) {
 
 // TestFaultClock steps the clock of one member, as its own time source shows it.
 func TestFaultClock(t *testing.T) {
+	harness.Slow(t)
 	f := newHookedWorld(t)
 	for _, who := range []string{"leader", "follower"} {
 		for _, step := range []time.Duration{-2 * time.Hour, -10 * time.Second, 2 * time.Hour} {

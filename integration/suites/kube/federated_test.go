@@ -29,6 +29,7 @@ func bundleSequence(w *harness.World) (n int64, bundle string) {
 // TestFederatedTrustDomain: a resource that names a real trust domain is Ready, its status follows that one's bundle,
 // says why when nobody answers there, and the last good bundle stays.
 func TestFederatedTrustDomain(t *testing.T) {
+	harness.Slow(t)
 	t.Parallel()
 	w := newResources(t)
 	k := w.k

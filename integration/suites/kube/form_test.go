@@ -207,6 +207,7 @@ func (f *formed) notReady(health string, want ...string) string {
 // TestFormByThemselves: three pods of a StatefulSet, started at once, become one cluster, and an agent joins it,
 // without an operator. A pod that is not entitled to be a member is refused.
 func TestFormByThemselves(t *testing.T) {
+	harness.Slow(t)
 	t.Parallel()
 	k := harness.NewKubeAPI(t)
 	f := newFormed(t, k, 4)

@@ -13,6 +13,7 @@ import (
 // TestHandOverToGitOps renders an installed release without its cluster, as Argo CD does. That changes the settings
 // that the chart looks up, unless they are pinned as the manual says.
 func TestHandOverToGitOps(t *testing.T) {
+	harness.Slow(t)
 	const page = "install/kubernetes-options.md"
 	t.Parallel()
 	harness.TypesManual(t)

@@ -23,6 +23,7 @@ const installLine = "countersign install kube --trust-domain example.org -f bin/
 // TestDeletedByThePipe: piping the output of install kube to kubectl delete, once or twice, deletes only the running
 // parts: not the namespace, with the claims that hold the CA, and not the resources. The same line installs it again.
 func TestDeletedByThePipe(t *testing.T) {
+	harness.Slow(t)
 	t.Parallel()
 	harness.TypesManual(t)
 	k := harness.NewKubeAPI(t, "--allow-privileged=true", "--feature-gates=ClusterTrustBundle=true",

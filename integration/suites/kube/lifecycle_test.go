@@ -77,6 +77,7 @@ func refused(p *harness.Play, token, says string) {
 // TestStagePodsEnd has pods end in every way in which Kubernetes ends them. Their programs go on for their grace
 // period, as some do.
 func TestStagePodsEnd(t *testing.T) {
+	harness.Slow(t)
 	const grace = 4 * time.Second
 	for _, c := range []struct {
 		name string

@@ -44,6 +44,7 @@ func TestStageScale(t *testing.T) {
 // TestStageUninstall: a pod that has a volume cannot end once the agents are gone. The documented commands find such a
 // pod beforehand, and release it afterwards without a member. Installed again, it is the same trust domain.
 func TestStageUninstall(t *testing.T) {
+	harness.Slow(t)
 	harness.TypesManual(t)
 	p := onStage(t)
 	t.Cleanup(func() { // for the tests that follow
