@@ -45,7 +45,7 @@ type result struct {
 	Seen               map[string]int // what was exercised, and how often
 }
 
-// skipUnlessLong moves a test from "make test" to "make simulate". CI runs both.
+// skipUnlessLong moves a test from "make test" to "make simulate". A shard runs the latter.
 func skipUnlessLong(t *testing.T) {
 	t.Helper()
 	if !*runLong {

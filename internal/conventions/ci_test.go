@@ -18,7 +18,6 @@ case $call in
   "id -u") echo 0 ;;
   "go list -m") echo module ;;
   "go list ./...") echo module/member; echo module/newpackage ;;
-  "go list "*) echo module/member ;;
   *slowtests*) echo newsuite/TestNew; echo upgrade/TestA tool; echo upgrade/TestB; echo simulation/TestAged ;;
   "git grep "*) echo "newpackage/a_test.go:func FuzzNew" ;;
 esac
@@ -54,19 +53,20 @@ func TestStepsAndShards(t *testing.T) {
 		want     []string
 		unwanted string
 	}{
-		".ci/run":           {want: []string{"make lint", "make integration", "DRILL=-seed"}, unwanted: "CI failed"},
-		".ci/run --list":    {want: []string{"lint\n", "drill\n"}, unwanted: "download"},
+		".ci/run":           {want: []string{"make lint", "make integration", "make test CGO"}, unwanted: "CI failed"},
+		".ci/run --list":    {want: []string{"lint\n", "integration\n"}, unwanted: "download"},
 		".ci/run demo":      {want: []string{"download", "isolate make demo"}, unwanted: "make lint"},
 		".ci/run lint typo": {fails: true, want: []string{`no step "typo"`}, unwanted: "make lint"},
 		"FAIL='make test' .ci/run lint test demo": {
 			fails: true, want: []string{"run: .ci/run test demo"}, unwanted: "make demo",
 		},
-		"FAIL=skips .ci/run race demo": {fails: true, unwanted: "make demo"},
+		"FAIL=skips .ci/run test demo": {fails: true, unwanted: "make demo"},
 
-		".ci/slow": {unwanted: "-count 1 ./server/member", want: []string{
+		".ci/slow": {unwanted: "make lint", want: []string{
 			"SLOW=1 RACE= newsuite ^(TestNew)", "SLOW=1 RACE=1 process ^(TestNew)", "-run '^(TestAged)",
 			"./newpackage RACE=1", "isolate make mutate", "-fuzztime 10000x ./newpackage",
 			"install verifiers rustls", "-run TestRealVerifiers ./server/",
+			"isolate make simulate", "isolate make drill DRILL=-seed 32 -parts database",
 		}},
 		"SHARD=upgrade .ci/slow": {want: []string{"upgrade ^(TestA|TestB)"}, unwanted: "TestNew"},
 		"SHARD=typo .ci/slow":    {fails: true, want: []string{`no shard "typo"`}, unwanted: "download"},
