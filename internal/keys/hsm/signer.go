@@ -146,16 +146,22 @@ func findPair(s *session) (*ecdsa.PublicKey, error) {
 	if !ok {
 		return nil, wrong
 	}
-	point := got[1].Value // a DER OCTET STRING, although some tokens return the bare point
-	var inner []byte
-	if rest, err := asn1.Unmarshal(point, &inner); err == nil && len(rest) == 0 {
-		point = inner
-	}
-	pub, err := ecdsa.ParseUncompressedPublicKey(curve, point)
+	pub, err := parsePoint(curve, got[1].Value)
 	if err != nil {
 		return nil, wrong
 	}
 	return pub, nil
+}
+
+// parsePoint parses CKA_EC_POINT. That is a DER OCTET STRING, although some tokens return the bare point. Only the
+// length tells them apart, because one bare point in 256 is also valid DER.
+func parsePoint(curve elliptic.Curve, point []byte) (*ecdsa.PublicKey, error) {
+	bare := len(point) == 1+2*curve.Params().BitSize/8
+	var inner []byte
+	if rest, err := asn1.Unmarshal(point, &inner); !bare && err == nil && len(rest) == 0 {
+		point = inner
+	}
+	return ecdsa.ParseUncompressedPublicKey(curve, point)
 }
 
 // Public returns an *ecdsa.PublicKey.
