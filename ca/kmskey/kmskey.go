@@ -76,7 +76,11 @@ func CheckCreate(uri string, alg identity.Algorithm) error {
 
 // planKey returns the token and the curve for a new key.
 func planKey(uri string, alg identity.Algorithm) (hsm.URI, elliptic.Curve, error) {
-	if !strings.HasPrefix(uri, "pkcs11:") {
+	switch inCloud := !strings.HasPrefix(uri, "pkcs11:"); {
+	case inCloud && alg != identity.P256:
+		return hsm.URI{}, nil, fmt.Errorf("creating a key at %s: %w: a key in a cloud's KMS must be %s, not %s. Keep "+
+			"the algorithm, or set ca.key to a key in an HSM", show(uri), identity.ErrInvalid, identity.P256, alg)
+	case inCloud:
 		return hsm.URI{}, nil, fmt.Errorf("creating a key at %s: %w: Countersign can only create PKCS#11 keys. "+
 			"Create an ECDSA P-256 signing key with the cloud's own tools, allow every member to use it, and "+
 			"configure its URI", show(uri), identity.ErrInvalid)

@@ -187,3 +187,15 @@ func TestTokenSignsCertificatesWithP384(t *testing.T) {
 		t.Errorf("the root has a key of %s and a signature of %v, want P-384 and SHA-384", alg, root.SignatureAlgorithm)
 	}
 }
+
+func TestAdviceForAMissingCloudKey(t *testing.T) {
+	for alg, want := range map[identity.Algorithm]string{
+		identity.P256: "Create an ECDSA P-256 signing key",
+		identity.P384: "must be ec-p256, not ec-p384",
+	} {
+		err := CheckCreate("awskms:key-id=k", alg)
+		if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: got the error %v, want ErrInvalid with %q", alg, err, want)
+		}
+	}
+}
