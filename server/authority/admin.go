@@ -115,7 +115,10 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 			identity.ErrPrecondition, kind, active.ID, rpc.ShortText(req.Compromised),
 			kind, shellword.Quote(rpc.ShortText(req.Compromised)))
 	}
-	if old, ok := s.rotation(kind); ok && !old.Ended() && (r.Compromised || !s.waitsForDate(&old)) {
+	old, ok := s.rotation(kind)
+	inProgress := ok && !old.Ended() && (r.Compromised || !s.waitsForDate(&old))
+	replaces := inProgress && req.Algorithm != "" && s.waitsForUpstream(&old)
+	if inProgress && !replaces {
 		if req.Compromised != "" && old.Phase == identity.RotationRevoke {
 			return s.supersede(ctx, old, r, req)
 		}
@@ -126,7 +129,7 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 		}
 		// Speed up the running rotation. Its prepared authority can sign soonest, because clients already trust it.
 		// A repeated command neither restarts the wait, nor replaces a deadline by its default.
-		hurried := old
+		hurried := withoutUnpublishedChange(old)
 		if !old.Compromised {
 			hurried.Why, hurried.PhaseAt = r.Why+s.reusedKeyNote(kind), s.cfg.Clock.TimeOnRecord(ctx)
 		}
@@ -161,7 +164,10 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 	if r.Compromised {
 		r.Why += s.reusedKeyNote(kind)
 	}
-	out, err := s.submitRotation(ctx, r, 0, req.DryRun)
+	if replaces {
+		r = replacing(old, r, req)
+	}
+	out, err := s.submitRotation(ctx, r, r.Revision, req.DryRun)
 	if err != nil {
 		return nil, err
 	}

@@ -29,8 +29,7 @@ const changePrepareTime = 10 * time.Minute
 
 // nextAlgorithm returns the algorithm for a new authority, and whether a running rotation has asked for it.
 func (s *Service) nextAlgorithm(kind identity.AuthorityKind) (_ identity.Algorithm, asked bool) {
-	// An emergency takes the authority that is published already, or else makes one as any rotation would.
-	if r, _ := s.rotation(kind); r.Algorithm != "" && activates(&r) && (r.New != "" || !r.Compromised) {
+	if r, _ := s.rotation(kind); r.Algorithm != "" && activates(&r) {
 		return r.Algorithm, true
 	}
 
@@ -43,6 +42,37 @@ func (s *Service) nextAlgorithm(kind identity.AuthorityKind) (_ identity.Algorit
 		return identity.P256, false
 	}
 	return active.Algorithm(), false
+}
+
+// withoutUnpublishedChange returns a rotation as an emergency takes it over. A change of the algorithm that has no
+// authority yet may never get one, and an emergency must not wait for it.
+func withoutUnpublishedChange(r identity.Rotation) identity.Rotation {
+	if !r.Compromised && r.New == "" {
+		r.Algorithm = ""
+	}
+	return r
+}
+
+// waitsForUpstream reports whether a rotation has yet to get its authority from the upstream. An admin may replace such
+// a rotation to name an algorithm. Once the upstream signs with ML-DSA, no other rotation can succeed, and the leader
+// would begin this one again after a rollback.
+func (s *Service) waitsForUpstream(r *identity.Rotation) bool {
+	return r.Kind == identity.AuthorityX509 && s.cfg.Upstream != nil && r.Phase == identity.RotationPrepare
+}
+
+// replacing returns an admin's rotation with the urgency of the one that it replaces, and with that one's revision.
+func replacing(old, r identity.Rotation, req *adminv1.RotateRequest) identity.Rotation {
+	r.Revision, r.Taint, r.Ignore = old.Revision, r.Taint || old.Taint, merged(old.Ignore, r.Ignore)
+	if old.Compromised {
+		r.Compromised, r.Why = true, old.Why
+	}
+	if old.Compromised && req.AckDeadline == nil {
+		r.AckDeadline = old.AckDeadline
+	}
+	if req.UseDeadline == nil {
+		r.UseDeadline = old.UseDeadline
+	}
+	return r
 }
 
 // hasOtherAlgorithm reports whether a prepared authority would change the algorithm unasked, or would fail to change

@@ -135,6 +135,7 @@ func (s *Service) revokeGate(ctx context.Context, r *identity.Rotation, old *ide
 // asEmergency returns the rotation as one after a compromise, whose old authority is in use for at most that long. It
 // only ever shortens a deadline. The result must be dated.
 func asEmergency(r identity.Rotation, use time.Duration) identity.Rotation {
+	r = withoutUnpublishedChange(r)
 	if !r.Taint { // agents have had no reason to renew yet
 		r.PhaseAt = time.Time{}
 	}

@@ -1,0 +1,58 @@
+//go:build integration
+
+package process
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/integration/internal/harness"
+)
+
+// The upstream cluster activates ML-DSA without a downstream cluster, whose admin then follows the printed advice.
+func TestLateDownstreamClusterFollowsToPostQuantum(t *testing.T) {
+	harness.Slow(t)
+	t.Parallel()
+	const prefix = "spiffe://" + harness.TrustDomain
+	change := []string{"bundle", "rotate", "--algorithm", "ml-dsa-65", "--accept"}
+	for name, goOn := range map[string][]string{
+		"ignored":   {"bundle", "change", "--kind", "x509", "--ignore", prefix + "/below"},
+		"emergency": {"authority", "taint", "--now"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			above := harness.NewWorld(t, 1, longerLives)
+			aboveAgent := above.Agent()
+			above.CreateEntry(append(above.OnlyAgent(), "--id", prefix+"/below", "--downstream")...)
+			below := harness.NewWorld(t, 1, longerLives+fmt.Sprintf(
+				"ca: {upstream: {countersign: {servers: [%q], socket: %q}}}\n",
+				above.Members[0].Address, aboveAgent.Socket))
+			below.CreateEntry(append(harness.UIDSelectors(), "--id", prefix+"/workload")...)
+			belowAgent := below.Agent()
+			up, down := &harness.Rotation{World: above}, &harness.Rotation{World: below}
+
+			above.MustAdmin(change...)
+			up.Reaches("x509", "the new root is published", harness.Phase("activate"))
+			above.MustAdmin(goOn...)
+			down.Reaches("x509", "the cluster below is stuck", func(s harness.RotationStatus) bool {
+				return s.Phase == "prepare" && strings.Contains(s.Problem, "--algorithm ml-dsa-65")
+			})
+			if name == "ignored" { // the old root then leaves the bundle above
+				up.Reaches("x509", "the cluster above is done", harness.Phase("done"))
+			}
+
+			t.Log(below.MustAdmin(change...))
+			down.Reaches("x509", "the cluster below is done", harness.Phase("done"))
+			up.Reaches("x509", "the cluster above is done", harness.Phase("done"))
+			err := harness.VerifyUnder(t, harness.X509Of(t, below.Ctx, belowAgent), above.BundleRoots()...)
+			if err != nil {
+				t.Errorf("an SVID of the cluster below does not verify above: %v", err)
+			}
+			err = harness.VerifyUnder(t, harness.X509Of(t, above.Ctx, aboveAgent), below.BundleRoots()...)
+			if err != nil {
+				t.Errorf("an SVID of the cluster above does not verify below: %v", err)
+			}
+		})
+	}
+}

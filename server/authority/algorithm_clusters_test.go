@@ -1,0 +1,110 @@
+package authority
+
+import (
+	"crypto"
+	"crypto/x509"
+	"testing"
+	"time"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/distrust"
+	"countersign.io/countersign/ca"
+	"countersign.io/countersign/identity"
+)
+
+// upstreamGoesPostQuantum makes the upstream cluster sign with a new ML-DSA root. It delivers no bundle.
+func (s *site) upstreamGoesPostQuantum() {
+	s.T.Helper()
+	root, pkcs8, err := ca.NewX509Authority(s.TD, identity.MLDSA65, 1000*time.Hour, s.Now)
+	s.State.Must(err)
+	key, err := x509.ParsePKCS8PrivateKey(pkcs8)
+	s.State.Must(err)
+	s.up.Root, err = x509.ParseCertificate(root.Cert)
+	s.State.Must(err)
+	s.up.Key = key.(crypto.Signer)
+}
+
+// stall takes the leader's steps, and checks that the rotation gets no authority because of the upstream's ML-DSA.
+func (s *site) stall(t *testing.T) {
+	t.Helper()
+	for range 2 {
+		s.loop.step(t.Context())
+	}
+	wantRefusal(t, s.lead(x509Kind), "--algorithm ml-dsa-65")
+	s.at(x509Kind, identity.RotationPrepare)
+}
+
+func TestLateDownstreamClusterFollowsToPostQuantum(t *testing.T) {
+	for name, leave := range map[string]func(*site){
+		"the old root is retired": func(s *site) { s.retire(false) },
+		"the old root is gone":    func(s *site) { s.tell(nil, [][]byte{}) },
+		"the old root is stolen":  func(s *site) { s.retire(true) },
+		"the old root is revoked": func(s *site) {
+			s.tell(nil, [][]byte{distrust.Hash(s.root.RawSubjectPublicKeyInfo)})
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newSite(t)
+			s.withHolders().Records = s.State
+			s.upstreamGoesPostQuantum()
+			leave(s)
+			s.stall(t)
+			s.Now = s.Now.Add(2 * changePrepareTime)
+			stuck := s.rotation(x509Kind)
+
+			_, err := s.change(x509Kind, "")
+			wantRefusal(t, err, "already in progress")
+			_, err = s.change(x509Kind, identity.MLDSA65, func(req *adminv1.RotateRequest) { req.Accept = false })
+			wantRefusal(t, err, "--accept")
+			_, err = s.change(x509Kind, identity.MLDSA65, func(req *adminv1.RotateRequest) { req.DryRun = true })
+			s.State.Must(err)
+			if got := s.rotation(x509Kind); got.Revision != stuck.Revision {
+				t.Fatalf("after two refusals and a dry run, the rotation is %+v, want %+v", got, stuck)
+			}
+
+			_, err = s.change(x509Kind, identity.MLDSA65)
+			s.State.Must(err)
+			got := s.rotation(x509Kind)
+			if got.Taint != stuck.Taint || got.Compromised != stuck.Compromised ||
+				got.UseDeadline != stuck.UseDeadline || (stuck.Compromised && got.AckDeadline != stuck.AckDeadline) {
+				t.Errorf("the rotation is %+v, want it as urgent as %+v", got, stuck)
+			}
+			if s.srv.changeIsStuck(&got) {
+				t.Error("the change counts as stuck, want it to have its own time")
+			}
+
+			s.run(2 * time.Second)
+			_, err = s.change(x509Kind, identity.MLDSA65)
+			wantRefusal(t, err, "already in progress") // it has its authority
+			s.run(time.Minute)
+			s.signsWith(x509Kind, identity.MLDSA65)
+		})
+	}
+}
+
+func TestEmergencyAboveOvertakesAChangeThatIsNotPublished(t *testing.T) {
+	s := newSite(t)
+	_, err := s.change(x509Kind, identity.P384)
+	s.State.Must(err)
+	s.up.Rotate(t)
+	s.retire(true)
+	s.run(time.Minute)
+	s.signsWith(x509Kind, identity.P256)
+	if active := s.Active(x509Kind); !contains(active.Roots[:1], s.up.Root.Raw) {
+		t.Error("the authority is still below the stolen root")
+	}
+}
+
+func TestEmergencyCanReturnToTheActiveAlgorithm(t *testing.T) {
+	s := newSite(t)
+	stolen := s.Active(x509Kind).ID
+	_, err := s.change(x509Kind, "", func(req *adminv1.RotateRequest) { req.Compromised = stolen })
+	s.State.Must(err)
+	for _, want := range []identity.Algorithm{identity.P384, identity.P256} {
+		_, err = s.change(x509Kind, want)
+		s.State.Must(err)
+		if got, _ := s.srv.nextAlgorithm(x509Kind); got != want {
+			t.Errorf("the emergency asks the upstream for %s, want %s", got, want)
+		}
+	}
+}
