@@ -10,6 +10,7 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authority/presence"
 	"countersign.io/countersign/server/calls/rpc"
@@ -125,6 +126,9 @@ func (s *Service) chooseAlgorithm(r *identity.Rotation, req *adminv1.RotateReque
 			identity.ErrPrecondition, featurelevel.Algorithms, s.cfg.State.Level())
 	case alg.PostQuantum() && r.Kind == identity.AuthorityX509 && s.cfg.Keys.X509Key != nil:
 		return errExternalPostQuantum
+	case !alg.PostQuantum() && r.Kind == identity.AuthorityX509 && s.upstreamIsPostQuantum():
+		return fmt.Errorf("%w: cannot change to %s, because the upstream CA has only ML-DSA roots. Move the upstream "+
+			"to a classical algorithm first", identity.ErrPrecondition, alg)
 	case alg.PostQuantum() && r.Kind == identity.AuthorityX509 && s.federatedBytes() > bundlesize.MaxTotalPostQuantum:
 		return fmt.Errorf("%w: the bundles of federated trust domains take %d bytes, but beside ML-DSA a workload "+
 			"has room for only %d. Delete the federations that you no longer need",
@@ -139,6 +143,12 @@ func (s *Service) chooseAlgorithm(r *identity.Rotation, req *adminv1.RotateReque
 		r.AckDeadline = max(time.Second, active.NotAfter.Sub(s.cfg.Now())-life/20).Truncate(time.Second)
 	}
 	return nil
+}
+
+// upstreamIsPostQuantum reports whether the upstream has no root under which a classical authority is accepted.
+func (s *Service) upstreamIsPostQuantum() bool {
+	classical, leftOut := ca.UsableRoots(s.upstreamBundle().X509, false)
+	return s.cfg.Upstream != nil && len(classical) == 0 && errors.Is(leftOut, ca.ErrPostQuantum)
 }
 
 func (s *Service) federatedBytes() (total int) {

@@ -108,3 +108,33 @@ func TestEmergencyCanReturnToTheActiveAlgorithm(t *testing.T) {
 		}
 	}
 }
+
+func TestDownstreamClusterGoesBackOnlyAfterItsUpstream(t *testing.T) {
+	s := newSite(t)
+	s.State.Must(s.srv.EnsureAuthorities(t.Context()))
+	s.withHolders().Records = s.State
+	_, err := s.change(x509Kind, identity.MLDSA65)
+	s.State.Must(err)
+	s.upstreamGoesPostQuantum()
+	s.tell(nil, [][]byte{})
+	for range 3 {
+		s.run(10 * time.Second)
+		s.Now = s.Now.Add(time.Hour)
+	}
+	s.at(x509Kind, identity.RotationDone)
+
+	s.srv.upstream.setBundle(nil) // as at a follower
+	_, err = s.change(x509Kind, identity.P256)
+	wantRefusal(t, err, "Move the upstream to a classical algorithm first")
+	_, err = s.change(identity.AuthorityJWT, identity.P384)
+	s.State.Must(err)
+
+	s.root = s.up.Root
+	s.up.Rotate(t)
+	s.tell(nil, nil)
+	s.loop.storePending(t.Context())
+	_, err = s.change(x509Kind, identity.P256)
+	s.State.Must(err)
+	s.run(time.Minute)
+	s.signsWith(x509Kind, identity.P256)
+}
