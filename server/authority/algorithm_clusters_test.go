@@ -3,6 +3,8 @@ package authority
 import (
 	"crypto"
 	"crypto/x509"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -10,6 +12,8 @@ import (
 	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/calls/skipmembers"
+	"countersign.io/countersign/server/checks"
 )
 
 // upstreamGoesPostQuantum makes the upstream cluster sign with a new ML-DSA root. It delivers no bundle.
@@ -137,4 +141,15 @@ func TestDownstreamClusterGoesBackOnlyAfterItsUpstream(t *testing.T) {
 	s.State.Must(err)
 	s.run(time.Minute)
 	s.signsWith(x509Kind, identity.P256)
+}
+
+func TestLeaderReportsHeldKeysWhenAFollowerIsAsked(t *testing.T) {
+	s := newSite(t)
+	s.upstreamGoesPostQuantum()
+	s.tell(nil, nil)
+	x := &checks.Report{Now: s.Now}
+	s.srv.ExamineRotations(skipmembers.Alone(t.Context()), x)
+	if !slices.ContainsFunc(x.Findings, func(f *adminv1.Finding) bool { return strings.Contains(f.What, "ML-DSA") }) {
+		t.Errorf("the leader's findings are %v, want one about the ML-DSA root", x.Findings)
+	}
 }

@@ -306,7 +306,6 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checks.Report) {
 	if asked {
 		s.examineInstalledRoots(x)
 		s.examineTaintsAbove(x)
-		s.examineHeldKeys(x)
 		s.examineLostRoot(x)
 		s.examineBans(x)
 		s.examineChains(ctx, x)
@@ -315,6 +314,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checks.Report) {
 		s.examinePinChanges(x)
 	}
 	s.examineCopies(x, asked)
+	s.examineHeldKeys(x) // only the leader has the upstream's bundle
 	s.examineHeldKeysBelow(x)
 	for _, kind := range []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT} {
 		r, ok := s.rotation(kind)
