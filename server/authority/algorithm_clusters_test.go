@@ -49,7 +49,7 @@ func TestLateDownstreamClusterFollowsToPostQuantum(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newSite(t)
-			s.withHolders().Records = s.State
+			s.withHolders()
 			s.upstreamGoesPostQuantum()
 			leave(s)
 			s.stall(t)
@@ -116,7 +116,7 @@ func TestEmergencyCanReturnToTheActiveAlgorithm(t *testing.T) {
 func TestDownstreamClusterGoesBackOnlyAfterItsUpstream(t *testing.T) {
 	s := newSite(t)
 	s.State.Must(s.srv.EnsureAuthorities(t.Context()))
-	s.withHolders().Records = s.State
+	s.withHolders()
 	_, err := s.change(x509Kind, identity.MLDSA65)
 	s.State.Must(err)
 	s.upstreamGoesPostQuantum()
@@ -151,5 +151,34 @@ func TestLeaderReportsHeldKeysWhenAFollowerIsAsked(t *testing.T) {
 	s.srv.ExamineRotations(skipmembers.Alone(t.Context()), x)
 	if !slices.ContainsFunc(x.Findings, func(f *adminv1.Finding) bool { return strings.Contains(f.What, "ML-DSA") }) {
 		t.Errorf("the leader's findings are %v, want one about the ML-DSA root", x.Findings)
+	}
+}
+
+func TestHeldKeyIsOfferedAgainWithEachNewBundle(t *testing.T) {
+	s := newSite(t)
+	s.State.Must(s.srv.EnsureAuthorities(t.Context()))
+	s.upstreamGoesPostQuantum() // so the cluster acknowledges nothing, and its report stays the same
+	s.loop.reports = make(chan identity.Below, 1)
+	for i, c := range []struct {
+		sequence uint64
+		keys     []identity.JWTKey
+		want     bool
+	}{
+		{10, nil, true},
+		{10, nil, false},
+		{11, nil, true},
+		{12, keysForUpstream(s.State.Authorities()), false},
+	} {
+		s.loop.receive(&identity.Above{
+			Foreign: identity.Foreign{X509: [][]byte{s.root.Raw, s.up.Root.Raw}, JWT: c.keys}, Sequence: c.sequence,
+		}, nil)
+		s.run(time.Second)
+		sent := len(s.loop.reports) > 0
+		if sent {
+			<-s.loop.reports
+		}
+		if sent != c.want {
+			t.Errorf("after bundle %d, a report is sent = %t, want %t", i+1, sent, c.want)
+		}
 	}
 }

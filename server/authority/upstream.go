@@ -64,6 +64,7 @@ type upstreamLoop struct {
 	givenUpAt  map[string]time.Time // the steady time of the next check of each authority under a withdrawn root, by ID
 	reports    chan identity.Below  // of the Follow that runs
 	sent       *identity.Below
+	sentAt     uint64 // the sequence of the upstream's bundle when that report was sent
 
 	held []identity.AuthorityKind // of the ML-DSA keys that were left out when the bundle was last stored
 

@@ -58,13 +58,18 @@ func keysForUpstream(authorities []identity.Authority) (keys []identity.JWTKey) 
 	return keys
 }
 
-// sendReport sends the report to the upstream if it has changed.
+// sendReport sends the report to the upstream if it has changed, or if a new bundle lacks one of its keys. An upstream
+// cluster judges keys only when they arrive, and may by now accept an ML-DSA key that it has held back.
 func (u *upstreamLoop) sendReport() {
 	report := u.report()
 	if u.reports == nil || len(report.Keys) == 0 {
 		return
 	}
-	if u.sent != nil && sameReport(*u.sent, report) {
+	above := u.upstreamView().above
+	offerAgain := above.Sequence != u.sentAt && slices.ContainsFunc(report.Keys, func(k identity.JWTKey) bool {
+		return !slices.ContainsFunc(above.JWT, func(o identity.JWTKey) bool { return o.ID == k.ID })
+	})
+	if u.sent != nil && sameReport(*u.sent, report) && !offerAgain {
 		return
 	}
 
@@ -73,7 +78,7 @@ func (u *upstreamLoop) sendReport() {
 	default:
 	}
 	u.reports <- report
-	u.sent = &report
+	u.sent, u.sentAt = &report, above.Sequence
 }
 
 func sameReport(a, b identity.Below) bool {
