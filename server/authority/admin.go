@@ -171,6 +171,9 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 	if err != nil {
 		return nil, err
 	}
+	if replaces {
+		out.Problem = "" // it is that of the replaced rotation, and may advise this very command
+	}
 	if req.DryRun {
 		out.Gate, out.Refusal, out.Holders = change.Gate, change.Refusal, append(out.Holders, change.Holders...)
 	}

@@ -42,7 +42,9 @@ func TestLateDownstreamClusterFollowsToPostQuantum(t *testing.T) {
 				up.Reaches("x509", "the cluster above is done", harness.Phase("done"))
 			}
 
-			t.Log(below.MustAdmin(change...))
+			if out := below.MustAdmin(change...); strings.Contains(out, "Problem:") {
+				t.Errorf("the cure prints %s, want no problem", out)
+			}
 			down.Reaches("x509", "the cluster below is done", harness.Phase("done"))
 			up.Reaches("x509", "the cluster above is done", harness.Phase("done"))
 			err := harness.VerifyUnder(t, harness.X509Of(t, below.Ctx, belowAgent), above.BundleRoots()...)
@@ -55,4 +57,32 @@ func TestLateDownstreamClusterFollowsToPostQuantum(t *testing.T) {
 			}
 		})
 	}
+}
+
+// The downstream cluster holds a root back, so it acknowledges nothing and has no news for the upstream cluster.
+func TestWarningAboutAKeyFromBelowEndsWithItsCure(t *testing.T) {
+	harness.Slow(t)
+	t.Parallel()
+	above := harness.NewWorld(t, 1, "")
+	agent := above.Agent()
+	above.CreateEntry(append(above.OnlyAgent(), "--id", "spiffe://"+harness.TrustDomain+"/below", "--downstream")...)
+	below := harness.NewWorld(t, 1, fmt.Sprintf("ca: {upstream: {countersign: {servers: [%q], socket: %q}}}\n",
+		above.Members[0].Address, agent.Socket))
+	warns := func(w *harness.World, words string, want bool) {
+		t.Helper()
+		w.Eventually(fmt.Sprintf("check says %q = %t", words, want), func() error {
+			got := w.Countersign(nil, "check", "-o", "json", "--socket", w.Members[0].Socket)
+			if got.Out == "" || strings.Contains(got.Out, words) != want {
+				return fmt.Errorf("got %+v", got)
+			}
+			return nil
+		})
+	}
+
+	above.MustAdmin("bundle", "rotate", "--algorithm", "ml-dsa-65", "--accept")
+	warns(below, "has an ML-DSA x509 authority", true)
+	below.MustAdmin("bundle", "rotate", "--kind", "jwt", "--algorithm", "ml-dsa-65", "--accept")
+	warns(above, "has an ML-DSA JWT authority", true)
+	above.MustAdmin("bundle", "rotate", "--kind", "jwt", "--algorithm", "ml-dsa-65", "--accept")
+	warns(above, "has an ML-DSA JWT authority", false)
 }
