@@ -301,13 +301,11 @@ func TestSnapshotsBetweenReleases(t *testing.T) {
 	}
 	wg.Wait()
 	for _, m := range w.Members {
-		for deadline := time.Now().Add(2 * time.Minute); ; {
-			if found, _ := filepath.Glob(filepath.Join(m.Dir, "data", "raft", "snapshots", "*",
-				"meta.json")); len(found) > 0 {
-				break
-			}
+		// An earlier snapshot leaves the whole log in place, from which a new member would then catch up.
+		const trailingLogs = 10240
+		for deadline := time.Now().Add(3 * time.Minute); newestSnapshot(m) <= trailingLogs; {
 			if time.Now().After(deadline) || !harness.Pause(w.Ctx, 100*time.Millisecond) {
-				t.Fatalf("%s made no snapshot", m.Name)
+				t.Fatalf("%s made no snapshot that shortens its log", m.Name)
 			}
 		}
 	}
@@ -340,8 +338,7 @@ func TestSnapshotsBetweenReleases(t *testing.T) {
 			}
 			return err
 		})
-		if found, _ := filepath.Glob(filepath.Join(m.Dir, "data", "raft", "snapshots", "*",
-			"meta.json")); len(found) == 0 {
+		if newestSnapshot(m) == 0 {
 			t.Errorf("%s got no snapshot", m.Name)
 		}
 	}
@@ -353,6 +350,18 @@ func TestSnapshotsBetweenReleases(t *testing.T) {
 	if s.Level != harness.LastLevel {
 		t.Errorf("the cluster has level %d, want %d", s.Level, harness.LastLevel)
 	}
+}
+
+// newestSnapshot returns the log index of a member's newest finished snapshot, or 0.
+func newestSnapshot(m *cluster.Member) (newest uint64) {
+	found, _ := filepath.Glob(filepath.Join(m.Dir, "data", "raft", "snapshots", "*[0-9]"))
+	for _, dir := range found {
+		var term, index uint64
+		if _, err := fmt.Sscanf(filepath.Base(dir), "%d-%d-", &term, &index); err == nil {
+			newest = max(newest, index)
+		}
+	}
+	return newest
 }
 
 // tooOld tries to join with binaries of too low a level.
