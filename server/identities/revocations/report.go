@@ -1,7 +1,6 @@
 package revocations
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -90,7 +89,10 @@ func (s *Service) investigate(ctx context.Context, r *revocation.Record) *findin
 // infrastructure. The caller still learns that something is left to do, and so can tell a cluster-wide operator.
 func (f *findings) restrictTo(set scope.Set, agents scope.FindAgent) {
 	f.enforcers.Behind = slices.DeleteFunc(f.enforcers.Behind, func(l livesvids.Laggard) bool {
-		return !set.SeesAgent(agents, cmp.Or(l.Agent, l.Name))
+		if l.Agent != "" { // a proxy, whose name is its workload's ID
+			return !set.SeesAgent(agents, l.Agent) || !set.HasID(l.Name)
+		}
+		return !set.SeesAgent(agents, l.Name)
 	})
 	f.outsiders = nil
 	f.hiddenIDs, f.sameKey = len(f.sameKey), nil

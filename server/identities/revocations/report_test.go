@@ -18,23 +18,27 @@ func TestScopedReportNamesNothingOutside(t *testing.T) {
 		history: &history{seen: true},
 		enforcers: livesvids.Enforcers{Behind: []livesvids.Laggard{
 			{Name: "private-agent"}, {Name: "a-proxy", Agent: "private-agent"}, {Name: "private-sidecar"},
-			{Name: "shop-agent"}, {Name: "shop-proxy", Agent: "shop-agent"},
+			{Name: "shop-agent"}, {Name: "spiffe://example.org/shop", Agent: "shop-agent"},
+			{Name: "spiffe://example.org/private-id", Agent: "shop-agent"},
 		}},
 		downstreams: []rollout.Status{{Holder: rollout.Holder{Name: "private-cluster"}}},
 		outsiders:   []rollout.Status{{Holder: rollout.Holder{Name: "private-partner"}}},
 		exposed:     exposure{secrets: []string{"private-key", "shop/key"}},
 		sameKey:     []string{"private-id"},
 	}
-	if got := fmt.Sprint(f.toWire(), f.warnings()); strings.Count(got, "private-") != 7 {
-		t.Errorf("the whole report is %s, want all 7 private names", got)
+	if got := fmt.Sprint(f.toWire(), f.warnings()); strings.Count(got, "private-") != 8 {
+		t.Errorf("the whole report is %s, want all 8 private names", got)
 	}
 	find := func(id string) (*identity.Agent, bool) {
 		team, isAgent := strings.CutSuffix(id, "-agent")
 		return &identity.Agent{Selectors: []identity.Selector{identity.Selector("agent:label:team:" + team)}}, isAgent
 	}
-	f.restrictTo(scope.Set{{Secrets: []string{"shop/"}, Selectors: []identity.Selector{"agent:label:team:shop"}}}, find)
+	f.restrictTo(scope.Set{{
+		IDs: []identity.Pattern{"spiffe://example.org/shop"}, Secrets: []string{"shop/"},
+		Selectors: []identity.Selector{"agent:label:team:shop"},
+	}}, find)
 	if len(f.enforcers.Behind) != 2 {
-		t.Errorf("the team is told of %v, want its own agent and that agent's proxy", f.enforcers.Behind)
+		t.Errorf("the team is told of %v, want its own agent and its own proxy there", f.enforcers.Behind)
 	}
 	got := fmt.Sprint(f.toWire(), f.warnings())
 	for _, want := range []string{"shop/key", "1 of 1", "other IDs", "1 secret outside your scopes"} {
