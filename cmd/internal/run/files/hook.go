@@ -180,7 +180,7 @@ func (h *Hook) sendSignal(c change) error {
 	case startErr != nil:
 		return fmt.Errorf("did not send %s, because the start time of process %d is unknown (%v). Let "+
 			"countersign-agent see that process in /proc", h.Signal, pid, startErr)
-	case !c.couldHaveWritten(started, info.ModTime()):
+	case started >= c.pidFiles.writtenAt(h.PIDFile, info.ModTime()):
 		return fmt.Errorf("did not send %s, because process %d started after %s was written, so %w that the file "+
 			"belongs to. Start or restart the program. If process %[2]d is the program, the clock has jumped, and "+
 			"you can touch the file instead", h.Signal, pid, h.PIDFile, errNoProcess)

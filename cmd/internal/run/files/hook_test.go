@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -76,7 +77,7 @@ func TestEmptyPIDFileMeansThatNothingRuns(t *testing.T) {
 	}
 }
 
-func changeNow() change { return change{uptime: uptime(), bootedAt: bootTime()} }
+func changeNow() change { return change{uptime: uptime(), pidFiles: newPIDFiles()} }
 
 func TestSignalGoesOnlyToAProcessFromBeforeTheChangeAndThePIDFile(t *testing.T) {
 	before := changeNow()
@@ -88,42 +89,45 @@ func TestSignalGoesOnlyToAProcessFromBeforeTheChangeAndThePIDFile(t *testing.T) 
 		t.Errorf("got %v for a program that started after the change, want no signal", err)
 	}
 
-	must(t, os.Chtimes(h.PIDFile, time.Time{}, time.Now().Add(-time.Hour)))
-	unset := changeNow() // the clock was set only after the command had started, but before the file was written
-	unset.bootedAt = time.Unix(0, 0)
-	late := changeNow() // the clock jumped by an hour before the file was written, and that hour has passed since
-	late.bootedAt, late.steadyUntil = bootTime().Add(-time.Hour), time.Now().Add(-3*time.Hour)
-	for _, c := range []change{before, changeNow(), unset, late} {
-		if err := h.sendSignal(c); !h.findsNobody(err) {
-			t.Errorf("got %v for a process that is younger than the PID file, want it to be a stranger", err)
+	for why, date := range map[string]time.Time{
+		"is older than the process":                 time.Now().Add(-time.Hour),
+		"was written before the clock was set back": time.Now().Add(time.Hour),
+	} {
+		must(t, os.Chtimes(h.PIDFile, time.Time{}, date))
+		if err := h.sendSignal(changeNow()); !h.findsNobody(err) {
+			t.Errorf("got %v for a PID file that %s, want the process to be a stranger", err, why)
 		}
 	}
 	if reloads() != 0 {
 		t.Fatal("the process got a signal, want none")
 	}
 
-	jumped := changeNow() // the clock has jumped ahead by an hour since the program wrote its PID file
-	jumped.bootedAt = newReloader(nil, nil, nil, 0).last.bootedAt.Add(-time.Hour)
-	jumped.noteClock(time.Now().Add(-time.Hour))
-	must(t, h.sendSignal(jumped))
+	// The error advises to touch the file. That must also work on a file system whose clock is ahead.
+	r := newReloader([]Hook{h}, nil, nil, 0)
+	r.changed(0)
+	must(t, os.Chtimes(h.PIDFile, time.Time{}, time.Now().Add(2*time.Hour)))
+	must(t, h.sendSignal(r.last))
 	eventually(t, "the signal arrives", func() bool { return reloads() == 1 })
 }
 
-func TestEarlierClockDatesOnlyFilesFromBeforeTheJump(t *testing.T) {
-	const jump = time.Hour
-	c := change{bootedAt: bootTime().Add(-jump)}
-	before := time.Now().Add(-jump)
-	c.noteClock(before)
-	started := uptime()
-	after := time.Now()
-	c.noteClock(after)
+// In a bubble the wall clock shows the year 2000 and jumps ahead at will, while the kernel's uptime does neither.
+func TestJumpOfTheClockDoesNotChangeWhenAPIDFileWasWritten(t *testing.T) {
+	h := Hook{Signal: "USR1", PIDFile: t.TempDir() + "/pid"}
+	r := newReloader([]Hook{h}, nil, nil, 0)
+	must(t, os.WriteFile(h.PIDFile, []byte("1"), 0o600))
+	modified := time.Now().Add(-time.Minute).Truncate(time.Second)
+	must(t, os.Chtimes(h.PIDFile, time.Time{}, modified))
+	r.datePIDFiles()
+	latest := uptime() - time.Minute + 2*time.Second
 
-	if !c.couldHaveWritten(started-time.Second, before) {
-		t.Error("the program that wrote its file before the jump counts as a stranger")
-	}
-	if c.couldHaveWritten(started+time.Minute, after) {
-		t.Error("a process passes that started a minute after a file was written after the jump")
-	}
+	synctest.Test(t, func(t *testing.T) {
+		setBack := r.last.pidFiles.writtenAt(h.PIDFile, modified)
+		time.Sleep(time.Until(modified.AddDate(1, 0, 0)))
+		setAhead := r.last.pidFiles.writtenAt(h.PIDFile, modified)
+		if setBack != setAhead || setBack > latest || setBack < latest-time.Minute {
+			t.Errorf("got the uptimes %v and %v, want %v after both jumps", setBack, setAhead, latest)
+		}
+	})
 }
 
 func TestProgramThatStartsAfterTheChangeEndsThePendingSignal(t *testing.T) {

@@ -6,11 +6,10 @@ import (
 	"os"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
-
-	"countersign.io/countersign/internal/times"
 )
 
 // A signal can stay pending for days, and the kernel reuses PIDs. Most signals kill a process that does not expect
@@ -20,22 +19,45 @@ import (
 
 // change says when the files changed.
 type change struct {
-	uptime time.Duration
-	// bootedAt is the machine's boot by the wall clock, as that was set when this command started. If the clock has
-	// jumped ahead since, as after the pause of a virtual machine, every process seems younger than its PID file.
-	bootedAt time.Time
-	// steadyUntil is the latest time that the clock is known to have shown before it jumped ahead.
-	steadyUntil time.Time
+	uptime   time.Duration
+	pidFiles *pidFiles
 }
 
-// clockPrecision allows for the coarse clock that file systems use.
-const clockPrecision = 50 * time.Millisecond
+// pidFiles knows at which uptime each PID file was last written. File systems use the wall clock, which can jump in
+// both directions. So each write is converted to an uptime once, as soon as it is seen, and no later jump changes that.
+type pidFiles struct {
+	mu   sync.Mutex
+	seen map[string]lastWrite // by path; a missing file has the zero value
+}
 
-// noteClock takes a reading of the wall clock.
-func (c *change) noteClock(now time.Time) {
-	if now = now.Round(0); now.Sub(c.bootedAt)-uptime() < clockPrecision {
-		c.steadyUntil = now
+type lastWrite struct {
+	modified time.Time
+	uptime   time.Duration
+}
+
+func newPIDFiles() *pidFiles { return &pidFiles{seen: map[string]lastWrite{}} }
+
+// writtenAt returns the uptime at which a file was written, given its modification time, or 0 if that is unknown.
+func (p *pidFiles) writtenAt(path string, modified time.Time) time.Duration {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	last, watched := p.seen[path]
+	if watched && last.modified.Equal(modified) {
+		return last.uptime
 	}
+
+	precision := 50 * time.Millisecond // file systems use a coarse clock
+	if modified.Nanosecond() == 0 {    // some keep only whole or even seconds
+		precision = 2 * time.Second
+	}
+	age := time.Since(modified)
+	last = lastWrite{modified: modified}
+	// A date in the future says nothing about a file's age, unless we have just seen the file change.
+	if !modified.IsZero() && (watched || age > -precision) {
+		last.uptime = uptime() - max(age, 0) + precision
+	}
+	p.seen[path] = last
+	return last.uptime
 }
 
 // uptime reads the clock by which the kernel dates the start of a process. Nobody can set that clock.
@@ -44,8 +66,6 @@ func uptime() time.Duration {
 	_ = unix.ClockGettime(unix.CLOCK_BOOTTIME, &now) // every kernel that Go supports has this clock
 	return time.Duration(now.Nano())
 }
-
-func bootTime() time.Time { return time.Now().Round(0).Add(-uptime()) }
 
 // startOf returns the uptime at which a process started, rounded down to a tick.
 func startOf(pid int) (time.Duration, error) {
@@ -60,20 +80,6 @@ func startOf(pid int) (time.Duration, error) {
 	}
 	ticks, err := strconv.ParseInt(fields[startField], 10, 64)
 	return time.Duration(ticks) * tick, err
-}
-
-// couldHaveWritten reports whether a process had started when a file was last written.
-func (c change) couldHaveWritten(started time.Duration, written time.Time) bool {
-	precision := clockPrecision
-	if written.Nanosecond() == 0 { // some file systems keep only whole or even seconds
-		precision = 2 * time.Second
-	}
-	// A file from after the jump would seem younger by the earlier clock, and so would let a stranger pass.
-	bootedAt := bootTime()
-	if !written.After(c.steadyUntil) {
-		bootedAt = times.Earlier(bootedAt, c.bootedAt)
-	}
-	return written.Sub(bootedAt) > started-precision
 }
 
 // runsAs reports whether uid is the real user of a process, and so could signal it without our help.

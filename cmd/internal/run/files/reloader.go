@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"os"
 	"sync"
 	"time"
 
@@ -30,18 +31,25 @@ type reloader struct {
 func newReloader(hooks []Hook, program *child, log *slog.Logger, minRetry time.Duration) *reloader {
 	r := &reloader{
 		hooks: hooks, child: program, log: log, minRetry: minRetry, wake: retry.NewSignal(),
-		last: change{bootedAt: bootTime()},
+		last: change{pidFiles: newPIDFiles()},
 	}
-	r.noteClock()
+	r.datePIDFiles()
 	return r
 }
 
-// noteClock must be called regularly. A program that wrote its PID file between the last call and a jump of the clock
-// looks like a stranger.
-func (r *reloader) noteClock() {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.last.noteClock(time.Now())
+// datePIDFiles must be called regularly, so that a jump of the clock cannot come between a write and its dating.
+func (r *reloader) datePIDFiles() {
+	for _, h := range r.hooks {
+		if h.PIDFile == "" {
+			continue
+		}
+		switch info, err := os.Stat(h.PIDFile); {
+		case err == nil:
+			r.last.pidFiles.writtenAt(h.PIDFile, info.ModTime())
+		case errors.Is(err, os.ErrNotExist):
+			r.last.pidFiles.writtenAt(h.PIDFile, time.Time{})
+		}
+	}
 }
 
 // changed makes all reloads due, for files that have changed so long ago. It never blocks.
