@@ -50,7 +50,7 @@ func TestScaleAndBenchKeepEachOthersParts(t *testing.T) {
 	page, guide := readPage(t, root, pageFile), readPage(t, root, sizingFile)
 	wantText(t, page, true, "first bench", "| 1,234 workloads", "new regions", "## Running it")
 	wantText(t, page, false, "| 1,000 workloads", "| 40 ms |", "cores, steady")
-	wantText(t, guide, true, "# Size the", "| 1,234 |", "## What breaks first")
+	wantText(t, guide, true, "# Size the", "| 1,234 |", "## Beyond one cluster")
 	wantText(t, guide, false, "| 1,000 |", "growth", "Machine:")
 
 	if err := publishRow(root, "second bench"); err != nil {

@@ -201,7 +201,7 @@ func TestSealKeyConversion(t *testing.T) {
 		t.Fatalf("before the conversion, %d volumes hold their own key, want all", n)
 	}
 
-	values := documentedYAML(t, sealingGuide, "### Convert a Kubernetes installation")
+	values := documentedYAML(t, sealingGuide, "## Convert a Kubernetes installation")
 	harness.WriteFile(t, filepath.Join(m.Dir, "seal.yaml"), []byte(values))
 	var status string
 	for _, l := range harness.DutyLines(t) {

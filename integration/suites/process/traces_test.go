@@ -123,7 +123,8 @@ func spanAttr(s *tracev1.Span, key string) string {
 const workloadTrace, workloadSpan = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 
 // TestTraces follows a pod's first SVID from the agent's socket to a real API server, and expects the tree that
-// docs/operate/monitoring.md shows. The member samples nothing by itself, so its spans prove that it follows the agent.
+// docs/reference/monitoring.md shows. The member samples nothing by itself, so its spans prove that it follows the
+// agent.
 func TestTraces(t *testing.T) {
 	t.Parallel()
 	k := harness.NewKubeAPI(t)
@@ -163,7 +164,7 @@ func TestTraces(t *testing.T) {
 	}
 
 	asPod("fetch", "x509")
-	page, err := os.ReadFile("../docs/operate/monitoring.md")
+	page, err := os.ReadFile("../docs/reference/monitoring.md")
 	if err != nil {
 		t.Fatal(err)
 	}

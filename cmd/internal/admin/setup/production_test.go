@@ -451,15 +451,15 @@ func TestFirstMemberThatLostItsDataIsToldHowToJoin(t *testing.T) {
 	}
 }
 
-// The guide lists the lines to remove from server.yaml before a shared file can have them.
+// The reference lists the lines to remove from server.yaml before a shared file can have them.
 func TestSharingTheSettingsLater(t *testing.T) {
-	page, err := os.ReadFile("../../../../docs/install/linux.md")
+	page, err := os.ReadFile("../../../../docs/reference/members.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	block := regexp.MustCompile("(?s)`init` writes these[^`]*```yaml\n(.*?)```").FindSubmatch(page)
 	if block == nil {
-		t.Fatal("the guide does not list the lines that init writes")
+		t.Fatal("the reference does not list the lines that init writes")
 	}
 
 	s := newSite(t)
