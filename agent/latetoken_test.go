@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/agent/internal/cache"
 	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 )
@@ -166,6 +167,8 @@ func TestTokenExpiresForGood(t *testing.T) {
 		if err := currentErr(t, a.Agent, p.attest,
 			identity.ErrDenied); !strings.Contains(err.Error(), "it expired at") {
 			t.Errorf("%v", err)
+		} else if !errors.Is(err, errcode.ErrTokenTime) {
+			t.Errorf("got %v, want a denial that is marked as no decision", err)
 		}
 	})
 }
@@ -183,7 +186,7 @@ func TestDefiniteRefusals(t *testing.T) {
 		c.grant(p.token.Load().(string)) // nothing
 		err := <-w.done
 		w.done <- err
-		if !errors.Is(err, identity.ErrDenied) {
+		if !errors.Is(err, identity.ErrDenied) || errors.Is(err, errcode.ErrTokenTime) {
 			t.Errorf("ended with %v", err)
 		}
 	})

@@ -18,6 +18,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/reflection/grpc_reflection_v1"
 
+	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
 )
 
@@ -314,6 +316,19 @@ func TestConformance28CodesAndReflection(t *testing.T) {
 	resp, err := stream.Recv()
 	if err != nil || resp.GetFileDescriptorResponse() == nil {
 		t.Fatalf("reflection of the Workload API: %v, %v", resp, err)
+	}
+}
+
+func TestDenialForATokensTimeKeepsItsMark(t *testing.T) {
+	f := start(t)
+	f.source.set("late", errcode.Mark(identity.ErrDenied, errcode.ErrTokenTime))
+	f.source.set("denied", identity.ErrDenied)
+	for name, want := range map[string]bool{"late": true, "denied": false} {
+		_, err := f.x509(name).Recv()
+		wantCode(t, err, codes.PermissionDenied)
+		if got := errors.Is(api.FromStatus(err), errcode.ErrTokenTime); got != want {
+			t.Errorf("%s: the denial has the mark: %t, want %t", name, got, want)
+		}
 	}
 }
 

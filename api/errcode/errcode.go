@@ -28,6 +28,9 @@ var (
 	ErrSideEffect = errors.New("nothing was changed, because the change would have a harmful side effect")
 	// ErrNoSecret tells a secret that does not exist from a version that is missing or has expired. All are not found.
 	ErrNoSecret = errors.New("the secret does not exist")
+	// ErrTokenTime marks the denial of a pod whose token has only expired, or is not valid yet. An outage of the
+	// kubelet or the API server causes that, so nobody has decided to take the pod's identity.
+	ErrTokenTime = errors.New("the pod's token has expired or is not valid yet")
 )
 
 // table gives each error its code, which must never change.
@@ -43,6 +46,7 @@ var table = []struct {
 	{ErrKubeUnreachable, "kube_unreachable"},
 	{ErrSideEffect, "side_effect"},
 	{ErrNoSecret, "no_secret"},
+	{ErrTokenTime, "token_time"},
 }
 
 // Of returns the code to send with an error, or "" if it has none.
