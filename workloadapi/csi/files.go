@@ -15,6 +15,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/task"
@@ -33,7 +34,8 @@ const (
 )
 
 // keeper keeps the files of one volume up to date with its identity. If the identity is withdrawn, the files stay
-// usable until they expire, just like an SVID that a program got from the socket.
+// usable until they expire, just like an SVID that a program got from the socket. Only files.SPIFFELayout empties
+// them.
 type keeper struct {
 	v          *volume
 	dir        *files.Directory
@@ -51,7 +53,7 @@ type keeper struct {
 	update   *identity.Update // the newest
 	watchErr error            // why the stream of updates has ended
 	writeErr error            // why the files are out of date
-	denied   bool             // the members have withdrawn the identity since update
+	denial   error            // set if the members have denied the identity since update
 	wake     retry.Signal     // tells write that update has changed
 	again    retry.Signal     // ends the backoff of watch early
 }
@@ -120,14 +122,18 @@ func (k *keeper) watch(ctx context.Context) {
 			healthy()
 			k.mu.Lock()
 			defer k.mu.Unlock()
-			k.update, k.watchErr, k.denied = u, nil, false
+			k.update, k.watchErr, k.denial = u, nil, nil
 			k.wake.Notify()
 			return nil
 		})
 
 		k.mu.Lock()
 		defer k.mu.Unlock()
-		k.watchErr, k.denied = err, k.denied || errors.Is(err, identity.ErrDenied)
+		k.watchErr = err
+		if errors.Is(err, identity.ErrDenied) {
+			k.denial = err
+			k.wake.Notify()
+		}
 		return err
 	})
 }
@@ -143,9 +149,13 @@ func (k *keeper) write(ctx context.Context) {
 	save := task.Task{Name: "write a volume's files", Log: k.log, Message: failed, Backoff: backoff, Wake: k.wake}
 	save.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		k.mu.Lock()
-		u, denied := k.update, k.denied
+		u, denial := k.update, k.denial
 		k.mu.Unlock()
-		if u == nil || len(u.SVIDs) == 0 || denied { // the files of a withdrawn identity are not restored
+		if k.v.Layout == files.SPIFFELayout && denial != nil && !errors.Is(denial, errcode.ErrTokenTime) {
+			_, err := k.dir.Redact()
+			return task.OnWake, err
+		}
+		if u == nil || len(u.SVIDs) == 0 || denial != nil { // the files of a withdrawn identity are not restored
 			return task.OnWake, nil
 		}
 		var due time.Time // when the first JWT-SVID is to be renewed
@@ -233,35 +243,48 @@ func (w *wanted) secretMode() (mode os.FileMode, uid, gid int) {
 // publish writes all files as one generation, unless the newest one has them already.
 func (k *keeper) publish(u *identity.Update, jwts []identity.JWTSVID) error {
 	mode, uid, gid := k.v.secretMode()
-	names := k.v.Names.orDefaults()
-	svid := &u.SVIDs[0]
-	bundle := u.Bundles[svid.ID.TrustDomain()]
-	if bundle == nil || len(svid.Chain) == 0 || len(svid.Key) == 0 {
-		return fmt.Errorf("cannot write the SVID of %s to the volume, because the agent's copy is incomplete "+
-			"(expected a private key, certificate chain and trust bundle)", svid.ID)
-	}
-	key := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: svid.Key})
-	defer clear(key)
-	list := []files.File{
-		{Name: names.Key, Data: key, Mode: mode, UID: uid, GID: gid},
-		{Name: names.Cert, Data: certfile.PEM(svid.Chain), Mode: 0o644, UID: uid, GID: gid},
-		{Name: names.Bundle, Data: certfile.PEM(bundle.X509), Mode: 0o644, UID: uid, GID: gid},
-	}
-	for td, b := range u.Bundles { // one file per federated trust domain: bundles are never merged
-		if td != svid.ID.TrustDomain() && len(b.X509) > 0 {
-			list = append(list, files.File{
-				Name: federatedPrefix + td.Name() + ".pem", Data: certfile.PEM(b.X509), Mode: 0o644, UID: uid, GID: gid,
-			})
-		}
+	list, err := k.x509Files(u, mode)
+	if err != nil {
+		return err
 	}
 	for i := range jwts {
 		if jwts[i].Token != "" {
-			list = append(list, files.File{
-				Name: jwtPrefix + k.v.JWTs[i].Name, Data: []byte(jwts[i].Token), Mode: mode, UID: uid, GID: gid,
-			})
+			list = append(list, files.File{Name: jwtPrefix + k.v.JWTs[i].Name, Data: []byte(jwts[i].Token), Mode: mode})
 		}
 	}
+
+	for i := range list {
+		list[i].UID, list[i].GID = uid, gid
+		defer clear(list[i].Data)
+	}
 	slices.SortFunc(list, func(a, b files.File) int { return strings.Compare(a.Name, b.Name) })
-	_, err := k.dir.Sync(list)
+	_, err = k.dir.Sync(list)
 	return err
+}
+
+// x509Files returns the key, the chain and the bundles in the volume's layout.
+func (k *keeper) x509Files(u *identity.Update, keyMode os.FileMode) ([]files.File, error) {
+	svid := &u.SVIDs[0]
+	bundle := u.Bundles[svid.ID.TrustDomain()]
+	if bundle == nil || len(svid.Chain) == 0 || len(svid.Key) == 0 {
+		return nil, fmt.Errorf("cannot write the SVID of %s to the volume, because the agent's copy is incomplete "+
+			"(expected a private key, certificate chain and trust bundle)", svid.ID)
+	}
+	if k.v.Layout == files.SPIFFELayout {
+		return k.dir.CredentialFolder(svid, u.Bundles, keyMode)
+	}
+
+	names := k.v.Names.orDefaults()
+	list := []files.File{
+		{Name: names.Key, Data: pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: svid.Key}), Mode: keyMode},
+		{Name: names.Cert, Data: certfile.PEM(svid.Chain), Mode: 0o644},
+		{Name: names.Bundle, Data: certfile.PEM(bundle.X509), Mode: 0o644},
+	}
+	for td, b := range u.Bundles { // one file per federated trust domain: bundles are never merged
+		if td != svid.ID.TrustDomain() && len(b.X509) > 0 {
+			name := federatedPrefix + td.Name() + ".pem"
+			list = append(list, files.File{Name: name, Data: certfile.PEM(b.X509), Mode: 0o644})
+		}
+	}
+	return list, nil
 }

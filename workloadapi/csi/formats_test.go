@@ -32,7 +32,7 @@ func TestRecordFile(t *testing.T) {
 	if again, err := json.Marshal(record{recordVersion, *want}); err != nil || !bytes.Equal(again, data) {
 		t.Errorf("it is written as %s, %v", again, err)
 	}
-	if _, err := parseRecord(bytes.Replace(data, []byte(`"version":1`), []byte(`"version":6,"new":1`),
+	if _, err := parseRecord(bytes.Replace(data, []byte(`"version":1`), []byte(`"version":7,"new":1`),
 		1)); err == nil || !strings.Contains(err.Error(), "Use the newer release") {
 		t.Errorf("a newer one: %v", err)
 	}

@@ -58,8 +58,23 @@ func checkFileName(attribute, name string) error {
 	return nil
 }
 
+func checkLayout(layout string) error {
+	if layout != files.SPIFFELayout {
+		return fmt.Errorf("%w: volume attribute %s is %s, but must be %q. Remove it to get the default files",
+			identity.ErrInvalid, layoutAttribute, quote(layout), files.SPIFFELayout)
+	}
+	return nil
+}
+
 // checkNames makes sure that no two things in the volume have the same name.
 func (w *wanted) checkNames() error {
+	if w.Layout != "" {
+		if !w.Files || w.Names != (fileNames{}) {
+			return fmt.Errorf("%w: volume attribute %s writes files with fixed names. Remove %s, %s, %s and %s",
+				identity.ErrInvalid, layoutAttribute, filesAttribute, certAttribute, keyAttribute, bundleAttribute)
+		}
+		return checkLayout(w.Layout)
+	}
 	if w.Names != (fileNames{}) && !w.Files {
 		return fmt.Errorf("%w: the volume attributes %s, %s and %s need %s: \"true\"",
 			identity.ErrInvalid, certAttribute, keyAttribute, bundleAttribute, filesAttribute)

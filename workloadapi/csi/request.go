@@ -37,6 +37,7 @@ const (
 	keyAttribute    = "keyFile"
 	bundleAttribute = "bundleFile"
 	ownerAttribute  = "owner"
+	layoutAttribute = "layout"
 	maxJWTs         = 8
 )
 
@@ -118,6 +119,8 @@ type wanted struct {
 	Names fileNames `json:"names,omitzero"`
 	Owner *int      `json:"owner,omitempty"` // of the files
 
+	Layout string `json:"layout,omitempty"` // files.SPIFFELayout, which implies Files, or empty
+
 	spire bool // the pod names SPIRE's driver
 }
 
@@ -133,6 +136,7 @@ func (w *wanted) same(o *wanted) bool {
 	}
 	return w.ID == o.ID && w.Pod == o.Pod && w.Volume == o.Volume && w.Files == o.Files && w.Wait == o.Wait &&
 		w.Mesh == o.Mesh && id(w.Group) == id(o.Group) && id(w.Owner) == id(o.Owner) && w.Names == o.Names &&
+		w.Layout == o.Layout &&
 		slices.Equal(w.JWTs, o.JWTs) && slices.Equal(w.Secrets, o.Secrets) && slices.Equal(w.Templates, o.Templates)
 }
 
@@ -342,6 +346,9 @@ func (w *wanted) parseAttributes(values map[string]string) error {
 			if w.Owner = parseID(value); w.Owner == nil {
 				err = badOwner(value)
 			}
+		case layoutAttribute:
+			w.Layout, err = value, checkLayout(value)
+			w.Files = values[filesAttribute] != "false"
 		case jwtAttribute:
 			w.JWTs, err = parseJWTs(value)
 		default:
@@ -358,7 +365,7 @@ func (w *wanted) parseAttributes(values map[string]string) error {
 	if len(unknown) > 0 {
 		known := []string{
 			filesAttribute, certAttribute, keyAttribute, bundleAttribute, ownerAttribute, jwtAttribute,
-			secretsAttribute, templatePrefix + "FILE",
+			secretsAttribute, templatePrefix + "FILE", layoutAttribute,
 		}
 		return fmt.Errorf("%w: unknown volume attributes %s. Use %s or %s", identity.ErrInvalid,
 			strings.Join(unknown, ", "), strings.Join(known, ", "), waitAttribute)

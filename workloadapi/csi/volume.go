@@ -126,6 +126,7 @@ const (
 	secretsVersion  = 3       // likewise, only of volumes with secrets
 	templateVersion = 4       // likewise, only of volumes with templates
 	namesVersion    = 5       // likewise, only of volumes that name their files or the files' owner
+	layoutVersion   = 6       // likewise, only of volumes with a layout
 	maxRecord       = 1 << 20 // exceeds the longest names, fields and templates together, escaped for JSON
 	socketName      = "agent.sock"
 	maxDirBytes     = 107 - len("/volumes/") - 2*16 - len("/"+socketName) // of folder.path, so that socket paths fit
@@ -138,6 +139,9 @@ type record struct {
 }
 
 func (w *wanted) version() int {
+	if w.Layout != "" {
+		return layoutVersion
+	}
 	if w.Names != (fileNames{}) || w.Owner != nil {
 		return namesVersion
 	}
@@ -217,7 +221,7 @@ func (d *folder) write(w *wanted) error {
 // parseRecord parses a record strictly, with the same checks as for a request.
 func parseRecord(data []byte) (*wanted, error) {
 	var r record
-	if err := durable.DecodeJSON(data, &r, namesVersion, durable.Strict, durable.OrOlder); err != nil {
+	if err := durable.DecodeJSON(data, &r, layoutVersion, durable.Strict, durable.OrOlder); err != nil {
 		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, err)
 	}
 	if r.Version != r.version() {

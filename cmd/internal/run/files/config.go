@@ -169,7 +169,10 @@ func (d *folder) complete(f *faults) {
 	if d.Identity != "" && d.Hint != "" {
 		f.add("give identity or hint, not both")
 	}
-	f.oneOf("layout", &d.Layout, "links", "plain")
+	f.oneOf("layout", &d.Layout, "links", "plain", files.SPIFFELayout)
+	if d.Layout == files.SPIFFELayout {
+		d.completeSPIFFE(f)
+	}
 	f.oneOf("when_ended", &d.WhenEnded, "keep", "remove")
 	f.nameOrNumber("owner", d.Owner)
 	f.nameOrNumber("group", d.Group)

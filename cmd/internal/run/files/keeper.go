@@ -165,6 +165,9 @@ func (k *keeper) update(ctx context.Context) error {
 	if replaced || errors.Is(err, errEnded) {
 		withdrawErr = k.identityEnded()
 	}
+	if k.Layout == files.SPIFFELayout && k.isWithdrawn(m, err) {
+		withdrawErr = k.redact()
+	}
 
 	var canWrite, isNew bool
 	if err == nil {
@@ -217,7 +220,9 @@ func (k *keeper) makePlan(ctx context.Context, m material) {
 	}
 
 	var complete bool
-	if complete, p.err = k.render(ctx, m); complete {
+	if k.Layout == files.SPIFFELayout {
+		p.err = k.planSPIFFE(p)
+	} else if complete, p.err = k.render(ctx, m); complete {
 		k.addFiles(p)
 	}
 	if p.err != nil {
@@ -320,7 +325,7 @@ func (k *keeper) write() error {
 		changed, err := dir.Sync(list)
 		k.dirty, errs = k.dirty || changed, append(errs, err)
 	}
-	if k.writes == 0 && k.namesOwner() && k.Layout == "links" && errs[0] == nil {
+	if k.writes == 0 && k.namesOwner() && k.Layout != "plain" && errs[0] == nil {
 		errs[0] = k.dirs[0].Prune() // an earlier run may have written for a number that the name has lost
 	}
 	err := errors.Join(errs...)

@@ -1,0 +1,77 @@
+package files
+
+import (
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/api/errcode"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/workloadapi/files"
+)
+
+// completeSPIFFE checks a folder with the layout spiffe, and lists its one secret file for the code that guards keys.
+// The trust bundles are not known before the agent answers.
+func (d *folder) completeSPIFFE(f *faults) {
+	if len(d.Files) > 0 || d.WhenEnded != "" {
+		f.add("files and when_ended cannot be used with layout %s, because the standard defines both. Remove them, "+
+			"or give the other files their own directory", d.Layout)
+	}
+
+	credential := file{Name: files.CredentialBundle, Format: "pem", Holds: []string{"key", "chain"}}
+	if d.Group != "" {
+		credential.Mode = "0640"
+	}
+	d.Files = []file{credential}
+}
+
+// planSPIFFE completes a plan for the layout spiffe.
+func (k *keeper) planSPIFFE(p *plan) error {
+	svid := p.from.svid
+	key, err := x509.MarshalPKCS8PrivateKey(svid.PrivateKey)
+	if err != nil {
+		return fmt.Errorf("encoding the private key: %w", err)
+	}
+	defer clear(key)
+	bundles := map[spiffeid.TrustDomain]*identity.Bundle{}
+	for _, b := range p.from.x509.Bundles() {
+		bundles[b.TrustDomain()] = &identity.Bundle{X509: rawOf(b.X509Authorities())}
+	}
+
+	credential := &identity.X509SVID{ID: svid.ID, Key: key, Chain: rawOf(svid.Certificates)}
+	list, err := k.dirs[0].CredentialFolder(credential, bundles, k.Files[0].mode)
+	if err != nil {
+		return fmt.Errorf("%w: %w", errWriting, err)
+	}
+	p.files, p.endsAt = map[string][]files.File{k.Path: list}, svid.Certificates[0].NotAfter
+	return nil
+}
+
+func rawOf(certs []*x509.Certificate) (raw [][]byte) {
+	for _, c := range certs {
+		raw = append(raw, c.Raw)
+	}
+	return raw
+}
+
+// isWithdrawn reports whether a decision has taken the folder's identity. m and err are from feed.material.
+//
+// A long outage can end an identity too. The agent leaves an SVID that has expired out of an answer that has others,
+// and it denies a pod that has no SVID left and whose token has expired.
+func (k *keeper) isWithdrawn(m material, err error) bool {
+	leftOutAtExpiry := m.answer != nil && !k.plan.endsAt.IsZero() && !time.Now().Before(k.plan.endsAt)
+	return errors.Is(err, errEnded) && !leftOutAtExpiry && !errors.Is(err, errcode.ErrTokenTime)
+}
+
+// redact empties the files, and has the program read them again.
+func (k *keeper) redact() error {
+	changed, err := k.dirs[0].Redact()
+	if changed {
+		k.log.Warn("emptied the files, because this process has lost the identity")
+		k.reloads.changed(0)
+	}
+	return err
+}

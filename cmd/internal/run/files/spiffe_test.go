@@ -1,0 +1,147 @@
+package files
+
+// These tests name the sections of "SPIFFE Filesystem Delivery". workloadapi/files tests the contents of the files.
+
+import (
+	"crypto"
+	"crypto/rand"
+	"crypto/rsa"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/workloadapi"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/errcode"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/workloadapi/files"
+)
+
+const (
+	ownBundle     = "example.org.spiffe-trust-bundle.x509.pem"
+	partnerBundle = "partner.test.spiffe-trust-bundle.x509.pem"
+)
+
+// wantFilled runs one update, and checks which of the three files have content. All of them must exist.
+func (r *rig) wantFilled(when string, want ...string) {
+	r.t.Helper()
+	updateErr := r.keepers[0].update(r.t.Context())
+	var got []string
+	for _, name := range []string{files.CredentialBundle, ownBundle, partnerBundle} {
+		data, err := os.ReadFile(filepath.Join(r.dir, name))
+		must(r.t, err)
+		if len(data) > 0 {
+			got = append(got, name)
+		}
+	}
+	if strings.Join(got, " ") != strings.Join(want, " ") {
+		r.t.Errorf("%s, %q have content (%v), want %q", when, got, updateErr, want)
+	}
+}
+
+// dropWeb repeats the last answer without the identity "web".
+func (r *rig) dropWeb() {
+	r.feed.OnX509ContextUpdate(&workloadapi.X509Context{SVIDs: r.feed.x509.SVIDs[:1], Bundles: r.feed.x509.Bundles})
+}
+
+func TestDeliverySection21KeyIsPKCS8AndMatchesEachNewLeaf(t *testing.T) {
+	rsaKey, err := rsa.GenerateKey(rand.Reader, 2048)
+	must(t, err)
+	r := folderRig(t, "layout: spiffe")
+	for _, key := range []crypto.Signer{ecKey(), rsaKey} {
+		r.issue(key)
+		must(t, r.keepers[0].update(t.Context()))
+
+		data := []byte(r.read(files.CredentialBundle))
+		first, _ := pem.Decode(data)
+		_, keyErr := x509.ParsePKCS8PrivateKey(first.Bytes)
+		pair, pairErr := tls.X509KeyPair(data, data)
+		must(t, errors.Join(keyErr, pairErr))
+		if !pair.Leaf.Equal(r.feed.x509.DefaultSVID().Certificates[0]) {
+			t.Error("the leaf is not the newest SVID")
+		}
+	}
+}
+
+func TestDeliverySection21AccessIsLimited(t *testing.T) {
+	for settings, want := range map[string]os.FileMode{"": 0o600, ", group: " + strconv.Itoa(os.Getegid()): 0o640} {
+		r := folderRig(t, "layout: spiffe"+settings)
+		r.issue(ecKey())
+		must(t, r.keepers[0].update(t.Context()))
+		info, err := os.Stat(filepath.Join(r.dir, files.CredentialBundle))
+		must(t, err)
+		if info.Mode() != want {
+			t.Errorf("with %q the credential has mode %v, want %v", settings, info.Mode(), want)
+		}
+	}
+}
+
+func TestDeliverySection22BundlesFollowTheFederation(t *testing.T) {
+	r := folderRig(t, "layout: spiffe")
+	r.issue(ecKey())
+	must(t, r.keepers[0].update(t.Context()))
+	r.issue(ecKey(), "partner.test")
+	r.wantFilled("after a new federation", files.CredentialBundle, ownBundle, partnerBundle)
+	r.issue(ecKey())
+	r.wantFilled("after its end", files.CredentialBundle, ownBundle)
+}
+
+func TestDeliverySection23DecisionEmptiesAndOutageDoesNot(t *testing.T) {
+	all := []string{files.CredentialBundle, ownBundle, partnerBundle}
+	r := folderRig(t, "layout: spiffe, hint: web")
+	r.issue(ecKey(), "partner.test")
+	r.wantFilled("at first", all...)
+
+	r.feed.OnX509ContextWatchError(status.Error(codes.Unavailable, "away"))
+	r.wantFilled("while the agent is away", all...)
+	r.feed.OnX509ContextWatchError(api.ToStatus(errcode.Mark(identity.ErrDenied, errcode.ErrTokenTime)))
+	r.wantFilled("while the pod's token is expired", all...)
+	r.feed.OnX509ContextWatchError(status.Error(codes.PermissionDenied, "no identity"))
+	r.wantFilled("after a denial")
+	r.feed.OnX509ContextWatchError(status.Error(codes.Unavailable, "away"))
+	r.wantFilled("in an outage after the denial")
+
+	r.issue(ecKey(), "partner.test")
+	r.wantFilled("with a new SVID", all...)
+	r.dropWeb()
+	r.wantFilled("after the loss of one of two identities")
+
+	r.issue(ecKey(), "partner.test")
+	r.feed.x509.SVIDs[1].Certificates[0].NotAfter = time.Now()
+	r.wantFilled("with an SVID that is expiring", all...)
+	r.dropWeb()
+	r.wantFilled("after the expiry of one of two SVIDs", all...)
+}
+
+func TestDeliverySection23RedactionReloadsTheProgram(t *testing.T) {
+	r := folderRig(t, `layout: spiffe, reload: [{command: [sh, -c, "wc -c <DIR/`+files.CredentialBundle+` >>DIR/log"]}]`)
+	r.start()
+	r.issue(ecKey())
+	r.until("the first reload", func() bool { return r.read("log") != "" })
+	r.untilHealth(200, "ready")
+
+	r.feed.OnX509ContextWatchError(status.Error(codes.PermissionDenied, "no identity"))
+	r.until("a reload that finds the file empty", func() bool { return strings.HasSuffix(r.read("log"), "\n0\n") })
+	r.untilHealth(503, "does not have the requested identity")
+	r.issue(ecKey())
+	r.untilHealth(200, "ready")
+}
+
+func TestSPIFFELayoutTakesNoOtherFiles(t *testing.T) {
+	for _, settings := range []string{"files: [{name: a, holds: [key]}]", "when_ended: keep"} {
+		_, err := parseYAML([]byte("version: 1\nfolders: [{path: /x, layout: spiffe, " + settings + "}]"))
+		if err == nil || !strings.Contains(err.Error(), "cannot be used with layout spiffe") {
+			t.Errorf("%s gives %v, want an error about the layout", settings, err)
+		}
+	}
+}
