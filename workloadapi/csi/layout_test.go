@@ -39,7 +39,8 @@ func TestDeliverySection21CredentialIsThereAtTheStartAndRenewed(t *testing.T) {
 	for _, e := range must(os.ReadDir(filepath.Join(n.folder(r), "..data"))) {
 		names = append(names, e.Name())
 	}
-	if got, want := strings.Join(names, " "), files.CredentialBundle+" "+ownBundle+" jwt-a "+partnerBundle; got != want {
+	want := files.CredentialBundle + " " + ownBundle + " jwt-a " + partnerBundle
+	if got := strings.Join(names, " "); got != want {
 		t.Errorf("the volume has %s, want %s", got, want)
 	}
 	wantCode(t, n.publish(w.request(1, "files", "true", "jwtAudiences", "a")), codes.AlreadyExists)

@@ -37,7 +37,8 @@ func credentialFolder(d *Directory, key, chain string, trusted roots) ([]File, e
 		bundles[spiffeid.RequireTrustDomainFromString(name)] = &identity.Bundle{X509: bytes.Fields([]byte(anchors))}
 	}
 	svid := &identity.X509SVID{
-		ID: spiffeid.RequireFromString("spiffe://example.org/web"), Key: []byte(key), Chain: bytes.Fields([]byte(chain)),
+		ID:  spiffeid.RequireFromString("spiffe://example.org/web"),
+		Key: []byte(key), Chain: bytes.Fields([]byte(chain)),
 	}
 	return d.CredentialFolder(svid, bundles, 0o600)
 }

@@ -124,7 +124,8 @@ func TestDeliverySection23DecisionEmptiesAndOutageDoesNot(t *testing.T) {
 }
 
 func TestDeliverySection23RedactionReloadsTheProgram(t *testing.T) {
-	r := folderRig(t, `layout: spiffe, reload: [{command: [sh, -c, "wc -c <DIR/`+files.CredentialBundle+` >>DIR/log"]}]`)
+	const logSize = "wc -c <DIR/" + files.CredentialBundle + " >>DIR/log"
+	r := folderRig(t, `layout: spiffe, reload: [{command: [sh, -c, "`+logSize+`"]}]`)
 	r.start()
 	r.issue(ecKey())
 	r.until("the first reload", func() bool { return r.read("log") != "" })
