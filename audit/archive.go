@@ -238,7 +238,8 @@ func (a *archive) summaryOf(b *archiveBlock, buf []byte) (summary, error) {
 
 // errMisindexed means that a block's records are intact, and its summary is not theirs.
 const errMisindexed = damageError("the audit file's index does not match its records, so a search by SPIFFE ID may " +
-	"miss records. Keep a copy of the file as evidence. To rebuild the index, see docs/admin/audit.md#compressed-files")
+	"miss records. Keep a copy of the file as evidence. To rebuild the index, see " +
+	"docs/reference/audit-log.md#the-index-of-a-compressed-file")
 
 // checkSummary compares the block that holds an offset with its summary.
 func (a *archive) checkSummary(offset int64) error {

@@ -238,7 +238,7 @@ func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 		"finish the migration once all nodes have moved")
 }
 
-const publishHeldBack = "make sure that every such program accepts ML-DSA keys (docs/access/federation.md), and " +
+const publishHeldBack = "make sure that every such program accepts ML-DSA keys (docs/reference/federation.md), and " +
 	"repeat \"countersign migrate spire start\" with --publish-ml-dsa"
 
 func heldBack(keys []string) string {

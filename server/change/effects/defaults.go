@@ -138,5 +138,5 @@ func (p *plan) warnOfLockedOutScopes(scopes scope.Set, d scope.Defaults) {
 			s.Name, scope.DefaultsRemedy(s, nil, d))
 	}
 	p.warnOf(LocksOut, warning.ScopeDefaults, "the cluster's default IDs are also outside these scopes: %s. See "+
-		"docs/admin/scopes.md for the remedy", rest)
+		"docs/reference/roles.md#add-a-second-kubernetes-cluster for the remedy", rest)
 }

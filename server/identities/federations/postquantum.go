@@ -72,7 +72,7 @@ func examineHeldBack(x *checks.Report, b *identity.Bundle) {
 			"those cannot verify SVIDs that are signed with ML-DSA",
 			prose.Count(len(b.HeldBack), "ML-DSA key", "ML-DSA keys")),
 		Remedy: "first make sure that every such program accepts ML-DSA keys, because Vault and go-spiffe before " +
-			"2.10 reject a whole set that has one (docs/access/federation.md). Then publish the keys",
+			"2.10 reject a whole set that has one (docs/reference/federation.md). Then publish the keys",
 		Command: "countersign federation update " + shellword.Quote(b.TrustDomain.Name()) + " --publish-ml-dsa",
 	})
 }

@@ -23,7 +23,7 @@ import (
 	"countersign.io/countersign/workloadapi/files"
 )
 
-// Config is the configuration file. docs/consumers/files.md describes each key.
+// Config is the configuration file. docs/reference/files.md describes each key.
 type Config struct {
 	Version  int      `yaml:"version"`
 	Endpoint string   `yaml:"endpoint"`
