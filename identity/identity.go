@@ -402,6 +402,9 @@ type Below struct {
 	Keys  []JWTKey // all of its JWT signing keys
 	Acked uint64   // the sequence of the upstream's bundle that the whole cluster has received
 	Uses  []string // IDs of the upstream's x509 authorities that live certificates of the cluster chain to; sorted
+	// PostQuantum lists the kinds of authority that sign with ML-DSA in the cluster. Only for these kinds does Acked
+	// cover the upstream's ML-DSA keys.
+	PostQuantum []AuthorityKind
 }
 
 // SourceUpstream is the Source of the upstream's keys.

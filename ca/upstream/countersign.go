@@ -288,6 +288,9 @@ func (c *Countersign) syncAt(ctx context.Context, conn grpc.ClientConnInterface,
 
 func belowToWire(b identity.Below) *downstreamv1.Keys {
 	out := &downstreamv1.Keys{AckedSequence: b.Acked, Tells: true, Uses: b.Uses}
+	for _, kind := range b.PostQuantum {
+		out.PostQuantum = append(out.PostQuantum, string(kind))
+	}
 	for _, k := range b.Keys {
 		out.Keys = append(out.Keys, &downstreamv1.Keys_Key{
 			Kid: k.ID, PublicKey: k.PublicKey, NotAfter: timestamppb.New(k.NotAfter),

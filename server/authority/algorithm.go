@@ -102,6 +102,16 @@ func (s *Service) usesPostQuantum(kind identity.AuthorityKind) bool {
 	})
 }
 
+// postQuantumKinds returns the kinds whose active authority has an ML-DSA key.
+func (s *Service) postQuantumKinds() (kinds []identity.AuthorityKind) {
+	for _, kind := range []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT} {
+		if active, ok := s.findAuthority(kind, "", identity.AuthorityActive); ok && active.Algorithm().PostQuantum() {
+			kinds = append(kinds, kind)
+		}
+	}
+	return kinds
+}
+
 // chooseAlgorithm sets the algorithm of an admin's rotation if the request changes it, and refuses what this cluster
 // cannot do at all.
 func (s *Service) chooseAlgorithm(r *identity.Rotation, req *adminv1.RotateRequest, active *identity.Authority) error {

@@ -10,8 +10,10 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/distrust"
+	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/skipmembers"
 	"countersign.io/countersign/server/checks"
 )
@@ -157,7 +159,7 @@ func TestLeaderReportsHeldKeysWhenAFollowerIsAsked(t *testing.T) {
 func TestHeldKeyIsOfferedAgainWithEachNewBundle(t *testing.T) {
 	s := newSite(t)
 	s.State.Must(s.srv.EnsureAuthorities(t.Context()))
-	s.upstreamGoesPostQuantum() // so the cluster acknowledges nothing, and its report stays the same
+	s.connect(s.Node("silent")) // so the cluster acknowledges nothing, and its report stays the same
 	s.loop.reports = make(chan identity.Below, 1)
 	for i, c := range []struct {
 		sequence uint64
@@ -170,7 +172,7 @@ func TestHeldKeyIsOfferedAgainWithEachNewBundle(t *testing.T) {
 		{12, keysForUpstream(s.State.Authorities()), false},
 	} {
 		s.loop.receive(&identity.Above{
-			Foreign: identity.Foreign{X509: [][]byte{s.root.Raw, s.up.Root.Raw}, JWT: c.keys}, Sequence: c.sequence,
+			Foreign: identity.Foreign{X509: [][]byte{s.root.Raw}, JWT: c.keys}, Sequence: c.sequence,
 		}, nil)
 		s.run(time.Second)
 		sent := len(s.loop.reports) > 0
@@ -180,5 +182,108 @@ func TestHeldKeyIsOfferedAgainWithEachNewBundle(t *testing.T) {
 		if sent != c.want {
 			t.Errorf("after bundle %d, a report is sent = %t, want %t", i+1, sent, c.want)
 		}
+	}
+}
+
+const belowID = "spiffe://example.org/below"
+
+// belowSays has the downstream cluster acknowledge the current bundle, and lets the time to settle pass.
+func (r *rotor) belowSays(kind identity.AuthorityKind, postQuantum map[identity.AuthorityKind]bool) {
+	r.T.Helper()
+	r.led(kind)
+	r.srv.downstreams.setReport(belowID, clusterBelow{
+		at: r.Now, sequence: r.State.Bundle().Sequence, reportsUse: true, postQuantum: postQuantum,
+	})
+	for range 3 {
+		r.led(kind)
+		r.Now = r.Now.Add(time.Hour)
+	}
+}
+
+// A downstream cluster of 0.11.0 reports the same as one that has not followed.
+func TestOnlyAChangeWaitsForADownstreamClusterToFollow(t *testing.T) {
+	const jwt = identity.AuthorityJWT
+	for kind, other := range map[identity.AuthorityKind]identity.AuthorityKind{x509Kind: jwt, jwt: x509Kind} {
+		t.Run(string(kind), func(t *testing.T) {
+			r := newRotor(t)
+			r.withHolders()
+			r.below()
+			r.State.Must(r.srv.downstreams.open(belowID))
+			wantWarnings := func(want int) {
+				t.Helper()
+				x := &checks.Report{Now: r.Now}
+				r.srv.examineHeldKeysBelow(x)
+				if len(x.Findings) != want {
+					t.Errorf("the findings are %v, want %d", x.Findings, want)
+				}
+			}
+
+			_, err := r.change(kind, identity.MLDSA65)
+			r.State.Must(err)
+			r.belowSays(kind, map[identity.AuthorityKind]bool{other: true})
+			r.signsWith(kind, identity.P256)
+			change := r.rotation(kind)
+			waitsFor(t, r.srv.activationGate(t.Context(), r.srv.newAuthorityOf(&change), &change),
+				belowID+"=has not changed to ML-DSA")
+			holders := r.srv.holdersOfRotation(t.Context(), &change, false)
+			if !slices.ContainsFunc(holders, func(h *adminv1.TrustHolder) bool {
+				return h.Name == belowID && h.State == string(rollout.NotYet)
+			}) {
+				t.Errorf("the report is %v, want it to say that the downstream cluster lacks the key", holders)
+			}
+			wantWarnings(0)
+
+			r.begin(other)
+			r.belowSays(other, nil)
+			r.at(other, identity.RotationDone)
+			r.belowSays(kind, nil)
+			r.signsWith(kind, identity.P256)
+
+			r.belowSays(kind, map[identity.AuthorityKind]bool{kind: true})
+			r.signsWith(kind, identity.MLDSA65)
+			wantWarnings(0)
+
+			first := r.Active(kind).ID
+			r.begin(kind)
+			r.belowSays(kind, nil)
+			if r.Active(kind).ID == first {
+				t.Error("a rotation from ML-DSA to ML-DSA waits for the downstream cluster, want it not to")
+			}
+			wantWarnings(1)
+		})
+	}
+}
+
+func TestAnotherMemberTellsWhetherADownstreamClusterHasFollowed(t *testing.T) {
+	for _, followed := range []bool{false, true} {
+		r := newRotor(t)
+		r.Other("m2", nil, &memberv1.ReportResponse_Party{Id: belowID, Connected: true, PostQuantum: followed})
+		if got := r.census.Take(t.Context(), x509Kind, "").Parties[belowID].PostQuantum; got != followed {
+			t.Errorf("the census says that the cluster has followed = %t, want %t", got, followed)
+		}
+	}
+}
+
+// The upstream cluster's later rotations do not wait for a cluster that has gone back, so they must not cut it off.
+func TestClusterWithAPostQuantumKeyFromAboveTakesTheNext(t *testing.T) {
+	s := newSite(t)
+	pair := func() identity.Foreign {
+		root, _, err := ca.NewX509Authority(s.TD, identity.MLDSA65, 1000*time.Hour, s.Now)
+		s.State.Must(err)
+		key, _, err := ca.NewJWTAuthority(identity.MLDSA65, 1000*time.Hour, s.Now)
+		s.State.Must(err)
+		return identity.Foreign{
+			Source: identity.SourceUpstream, X509: [][]byte{s.root.Raw, root.Cert},
+			JWT: []identity.JWTKey{{ID: key.ID, PublicKey: key.PublicKey, NotAfter: key.NotAfter}},
+		}
+	}
+	active, next := pair(), &identity.Above{Foreign: pair()}
+
+	if _, held := s.srv.withoutPostQuantum(next); len(held) != 2 {
+		t.Errorf("without an ML-DSA key, the cluster holds back %v, want both kinds", held)
+	}
+	s.State.Must(s.State.PutForeign(t.Context(), active))
+	if _, held := s.srv.withoutPostQuantum(next); len(held) != 0 {
+		t.Errorf("with the upstream's active ML-DSA keys, the cluster holds back %v, want nothing", held)
 	}
 }

@@ -409,31 +409,43 @@ func TestChainsAcrossManyChanges(t *testing.T) {
 func TestDownstreamClusterAcknowledgesPostQuantumOnlyOnceAsked(t *testing.T) {
 	s := newSite(t)
 	s.State.Must(s.srv.EnsureAuthorities(t.Context()))
+	record := s.Node("a")
+	agent := s.connect(record)
 	root, _, err := ca.NewX509Authority(s.TD, identity.MLDSA65, 1000*time.Hour, s.Now)
 	s.State.Must(err)
 	sequence := s.loop.awaited + 1
 	s.loop.receive(&identity.Above{
 		Foreign: identity.Foreign{X509: [][]byte{s.up.Root.Raw, root.Cert}}, Sequence: sequence,
 	}, nil)
-	reported := func() bool {
+	want := func(when string, roots int, followed ...identity.AuthorityKind) {
+		t.Helper()
+		if got := s.loop.report(); got.Acked != sequence || !slices.Equal(got.PostQuantum, followed) {
+			t.Fatalf("%s, the cluster acknowledges %d with ML-DSA for %v, want %d and %v",
+				when, got.Acked, got.PostQuantum, sequence, followed)
+		}
 		x := &checks.Report{Now: s.Now}
 		s.srv.examineHeldKeys(x)
-		return len(x.Findings) > 0
+		if s.postQuantumRoots() != roots || len(x.Findings) != 1-roots {
+			t.Fatalf("%s, the cluster has %d ML-DSA roots and %d findings, want %d and %d",
+				when, s.postQuantumRoots(), len(x.Findings), roots, 1-roots)
+		}
 	}
 
-	s.run(3 * time.Second)
-	if acked := s.loop.report().Acked; acked >= sequence || s.postQuantumRoots() != 0 || !reported() {
-		t.Fatalf("unasked, the cluster has %d ML-DSA roots, acknowledges %d and reports it %v, want none, below %d "+
-			"and a finding", s.postQuantumRoots(), acked, reported(), sequence)
-	}
+	s.run(time.Second)
+	s.says(agent)
+	s.run(time.Second)
+	want("unasked", 0)
 
-	_, err = s.change(x509Kind, identity.MLDSA65)
+	_, err = s.change(x509Kind, identity.MLDSA65, func(req *adminv1.RotateRequest) { req.Ignore = []string{record.ID} })
 	s.State.Must(err)
 	s.run(3 * time.Second)
-	if acked := s.loop.report().Acked; acked != sequence || s.postQuantumRoots() != 1 || reported() {
-		t.Errorf("once asked, the cluster has %d ML-DSA roots, acknowledges %d and reports it %v, want one, %d and "+
-			"no finding", s.postQuantumRoots(), acked, reported(), sequence)
-	}
+	want("with a prepared ML-DSA authority", 1)
+	s.State.Must(s.srv.activate(t.Context(), s.x509By(identity.AuthorityPrepared), false))
+	s.run(time.Second)
+	want("while an agent lacks the root", 1)
+	s.says(agent)
+	s.run(time.Second)
+	want("once all have the root", 1, x509Kind)
 }
 
 func TestPostQuantumKeyFromBelowIsHeldBackAndReported(t *testing.T) {
@@ -456,7 +468,9 @@ func TestPostQuantumKeyFromBelowIsHeldBackAndReported(t *testing.T) {
 	if keys, findings := receive(); keys != 0 || findings != 1 {
 		t.Errorf("unasked: got %d keys and %d findings, want only a finding", keys, findings)
 	}
-	r.rotateTo(identity.AuthorityJWT, identity.MLDSA65)
+	_, err = r.change(identity.AuthorityJWT, identity.MLDSA65)
+	r.State.Must(err)
+	r.led(identity.AuthorityJWT)
 	if keys, findings := receive(); keys != 1 || findings != 0 {
 		t.Errorf("once asked: got %d keys and %d findings, want only the key", keys, findings)
 	}

@@ -157,5 +157,11 @@ func (s *Service) WakeDownstreams() { s.downstreams.bundle.Notify() }
 // Downstreams lists the downstream clusters that this member knows, with their use of the authority. For a JWT
 // authority, the leader of a downstream cluster adds its upstream cluster.
 func (s *Service) Downstreams(authority string) []livesvids.Party {
-	return append(s.downstreams.parties(s.endedTogether(authority)), s.upstreamParty(authority)...)
+	var kind identity.AuthorityKind
+	for _, a := range s.cfg.State.Authorities() {
+		if a.ID == authority {
+			kind = a.Kind
+		}
+	}
+	return append(s.downstreams.parties(kind, s.endedTogether(authority)), s.upstreamParty(authority)...)
 }

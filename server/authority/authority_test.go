@@ -61,7 +61,7 @@ func TestSilentStreamRevivesNoOldReport(t *testing.T) {
 		if reports {
 			d.setReport("below", clusterBelow{reportsUse: true})
 		}
-		if got := d.parties(nil)[0].Connected; got != reports {
+		if got := d.parties(x509Kind, nil)[0].Connected; got != reports {
 			t.Errorf("connected = %t with a stream for which reports = %t", got, reports)
 		}
 		d.close("below")

@@ -25,6 +25,7 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/authority/crosscert"
 	"countersign.io/countersign/server/authority/livesvids"
+	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/authn"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/checks"
@@ -71,6 +72,8 @@ type clusterBelow struct {
 	reportsUse bool
 	uses       []string // IDs of our authorities that it still uses
 	heldBack   bool     // one of its JWT keys is ML-DSA, and stays out of our bundle
+	// postQuantum has the kinds of authority for which it has changed to ML-DSA: see identity.Below.
+	postQuantum map[identity.AuthorityKind]bool
 	// ended says that the report's stream is closed. A follower's probe opens another, but must not revive the report.
 	ended bool
 }
@@ -82,14 +85,14 @@ func (d *downstreams) setReport(id string, b clusterBelow) {
 }
 
 // parties lists the clusters below that this member knows of.
-func (d *downstreams) parties(authorities []string) []livesvids.Party {
+func (d *downstreams) parties(kind identity.AuthorityKind, authorities []string) []livesvids.Party {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	out := make([]livesvids.Party, 0, len(d.reports))
 	for id, b := range d.reports {
 		p := livesvids.Party{
 			ID: id, Connected: d.streams[id] > 0 && !b.ended, Seen: b.at, Sequence: b.sequence,
-			ReportsUse: b.reportsUse,
+			ReportsUse: b.reportsUse, PostQuantum: b.postQuantum[kind],
 		}
 		if slices.ContainsFunc(b.uses, func(id string) bool { return slices.Contains(authorities, id) }) {
 			p.SVIDs = 1
@@ -310,6 +313,10 @@ func (s *Service) receiveKeys(stream grpc.BidiStreamingServer[downstreamv1.Keys,
 		s.downstreams.setReport(id, clusterBelow{
 			at: s.cfg.Now(), sequence: msg.GetAckedSequence(), reportsUse: msg.GetTells(), uses: msg.GetUses(),
 			heldBack: lacksPostQuantumKey(f, msg),
+			postQuantum: map[identity.AuthorityKind]bool{
+				identity.AuthorityX509: slices.Contains(msg.GetPostQuantum(), string(identity.AuthorityX509)),
+				identity.AuthorityJWT:  slices.Contains(msg.GetPostQuantum(), string(identity.AuthorityJWT)),
+			},
 		})
 		if s.hasForeign(f) {
 			continue
@@ -403,14 +410,33 @@ func lacksPostQuantumKey(taken identity.Foreign, msg *downstreamv1.Keys) bool {
 	})
 }
 
-// examineHeldKeysBelow names the downstream clusters whose ML-DSA JWT keys stay out of the bundle. Only the member that
-// has such a cluster's stream knows of them.
+// examineHeldKeysBelow names the downstream clusters that have not followed this cluster to ML-DSA, and those whose
+// ML-DSA JWT keys stay out of the bundle. Only the member that has such a cluster's stream knows of them.
 func (s *Service) examineHeldKeysBelow(x *checks.Report) {
+	signs := s.postQuantumKinds()
 	d := s.downstreams
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, id := range slices.Sorted(maps.Keys(d.reports)) {
-		if b := d.reports[id]; !b.heldBack || b.ended {
+		b := d.reports[id]
+		if b.ended {
+			continue
+		}
+
+		for _, kind := range signs {
+			if b.postQuantum[kind] {
+				continue
+			}
+			x.Put(finding.Finding{
+				Severity: checks.Warning,
+				Subject:  place.Downstream(id),
+				Problem: "this cluster's " + string(kind) + " authority signs with ML-DSA, but the downstream " +
+					"cluster has not changed to ML-DSA. Its workloads may reject what that authority signs",
+				Remedy: rollout.FollowToPostQuantum(kind),
+			})
+		}
+
+		if !b.heldBack {
 			continue
 		}
 		x.Put(finding.Finding{

@@ -154,7 +154,13 @@ func (g *gate) toWire() *adminv1.Gate {
 
 // bundleGate waits for the parties that lack the bundle with this sequence. For a disconnected agent, it is enough to
 // hold the root that a renewal keeps.
-func (s *Gates) bundleGate(c presence.Result, sequence uint64, root rollout.KeptRoot, now time.Time) gate {
+//
+// A downstream cluster acknowledges a bundle even if it leaves the ML-DSA keys out, as does one whose release knows no
+// ML-DSA. A change to ML-DSA therefore also waits until that cluster says that it has followed. No other rotation needs
+// to, because a cluster that has the active ML-DSA key takes the next one too (see withoutPostQuantum), and one that
+// lacks it loses nothing.
+func (s *Gates) bundleGate(c presence.Result, sequence uint64, root rollout.KeptRoot, changeTo identity.Algorithm,
+	now time.Time) gate {
 	g := gate{at: now}
 	g.members(c, func(r presence.Report) string {
 		if r.Sequence < sequence {
@@ -198,14 +204,21 @@ func (s *Gates) bundleGate(c presence.Result, sequence uint64, root rollout.Kept
 		}
 	}
 	for _, id := range g.below(s, now) {
-		if p, known := c.Parties[id]; !known || !p.Connected {
+		p := c.Parties[id]
+		why := behind(p)
+		if changeTo.PostQuantum() && !p.PostQuantum {
+			why = "the downstream cluster has not changed to ML-DSA yet. Start the same change there"
+		}
+
+		switch {
+		case !p.Connected:
 			g.wait(time.Time{}, id, "the downstream cluster is not connected")
 			g.markAbsent()
-		} else if why := behind(p); why != "" {
+		case why != "":
 			g.wait(time.Time{}, id, "%s", why)
 			g.markAbsent()
 			g.relaying = append(g.relaying, id)
-		} else {
+		default:
 			g.pass()
 		}
 	}
@@ -216,7 +229,8 @@ func (s *Gates) bundleGate(c presence.Result, sequence uint64, root rollout.Kept
 func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identity.Rotation) gate {
 	now := s.cfg.Now()
 	c := s.cfg.Census.Take(ctx, a.Kind, a.ID)
-	g := s.bundleGate(c, a.Sequence, s.cfg.Holders.KeptRoot(a), now).of(r) // settling follows those who count
+	// Settling follows those who count.
+	g := s.bundleGate(c, a.Sequence, s.cfg.Holders.KeptRoot(a), r.Algorithm, now).of(r)
 	prepared, watched := s.cfg.Clock.EventTime("prepared "+a.ID, a.PreparedAt, now)
 	if _, ok := s.cfg.Holders.Upstream(); ok && a.Kind == identity.AuthorityJWT { // it signs an X.509 authority itself
 		patience := defaultAckDeadline

@@ -133,7 +133,7 @@ func (s *Gates) lastHeld(a *identity.Authority, g gate) time.Time {
 
 // sequenceGate is open once all parties have the bundle with this sequence number.
 func (s *Gates) sequenceGate(ctx context.Context, sequence uint64, now time.Time) gate {
-	return s.bundleGate(s.cfg.Census.Take(ctx, identity.AuthorityX509, ""), sequence, rollout.KeptRoot{}, now)
+	return s.bundleGate(s.cfg.Census.Take(ctx, identity.AuthorityX509, ""), sequence, rollout.KeptRoot{}, "", now)
 }
 
 // fetchTime returns how long a new key must be published for all who poll, and names the slowest of them.

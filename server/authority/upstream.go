@@ -66,7 +66,8 @@ type upstreamLoop struct {
 	sent       *identity.Below
 	sentAt     uint64 // the sequence of the upstream's bundle when that report was sent
 
-	held []identity.AuthorityKind // of the ML-DSA keys that were left out when the bundle was last stored
+	held      []identity.AuthorityKind // of the ML-DSA keys that were left out when the bundle was last stored
+	ackedHeld []identity.AuthorityKind // the same, for the bundle that all parties have
 
 	acked               uint64 // the upstream bundle sequence that all parties have
 	awaited, awaitedOwn uint64 // the upstream sequence that they need next, and our sequence that includes it

@@ -34,22 +34,18 @@ func (u *upstreamLoop) withUsableRoots(reported *identity.Above) (*identity.Abov
 }
 
 // withoutPostQuantum returns the bundle without the ML-DSA keys that this cluster's admin has not asked for, and the
-// kinds of those keys. A key that is in the bundle already stays, because its SVIDs may be in use.
+// kinds of those keys.
+//
+// Once the bundle has one of the upstream's ML-DSA keys, it takes all of that kind, even if this cluster has gone back
+// to a classical algorithm. That key's SVIDs may be in use here, and the upstream's next rotation must not end that.
 func (s *Service) withoutPostQuantum(reported *identity.Above) (_ *identity.Above, held []identity.AuthorityKind) {
 	rest, stored := *reported, s.upstreamBundle()
-	if !s.usesPostQuantum(identity.AuthorityJWT) {
-		rest.JWT = slices.DeleteFunc(slices.Clone(rest.JWT), func(k identity.JWTKey) bool {
-			known := slices.ContainsFunc(stored.JWT, func(o identity.JWTKey) bool {
-				return bytes.Equal(o.PublicKey, k.PublicKey)
-			})
-			return !known && identity.AlgorithmOfPKIX(k.PublicKey).PostQuantum()
-		})
+	isPostQuantum := func(k identity.JWTKey) bool { return identity.IsPostQuantum(k.PublicKey) }
+	if !s.usesPostQuantum(identity.AuthorityJWT) && !slices.ContainsFunc(stored.JWT, isPostQuantum) {
+		rest.JWT = slices.DeleteFunc(slices.Clone(rest.JWT), isPostQuantum)
 	}
-	if !s.usesPostQuantum(identity.AuthorityX509) {
-		classical, _ := ca.UsableRoots(rest.X509, false)
-		rest.X509 = slices.DeleteFunc(slices.Clone(rest.X509), func(der []byte) bool {
-			return !contains(classical, der) && !contains(stored.X509, der)
-		})
+	if !s.usesPostQuantum(identity.AuthorityX509) && !slices.ContainsFunc(stored.X509, identity.IsPostQuantum) {
+		rest.X509, _ = ca.UsableRoots(rest.X509, false)
 	}
 
 	if len(rest.X509) < len(reported.X509) {
@@ -222,11 +218,10 @@ func (u *upstreamLoop) storePending(ctx context.Context) {
 	switch {
 	case err == nil:
 		u.upstream.setStore(nil)
-		u.held = held
-		// The upstream cluster must not sign with a key that is held back here, so its bundle is not acknowledged.
-		if reported.Sequence > u.awaited && len(held) == 0 {
-			u.awaited, u.awaitedOwn = reported.Sequence, u.cfg.State.Bundle().Sequence
+		if reported.Sequence > u.awaited || !slices.Equal(held, u.held) {
+			u.awaited, u.awaitedOwn = max(u.awaited, reported.Sequence), u.cfg.State.Bundle().Sequence
 		}
+		u.held = held
 		u.mu.Lock()
 		if u.pending == reported {
 			u.pending = nil

@@ -13,7 +13,8 @@ import (
 
 // A downstream cluster takes part in its upstream's rotations through a report (identity.Below), which its leader sends
 // whenever it changes. The upstream waits for two things in it: that all parties of this cluster have the upstream's
-// new bundle, and later that this cluster no longer depends on the upstream's old authority.
+// new bundle, and later that this cluster no longer depends on the upstream's old authority. A change to
+// ML-DSA waits for a third: that this cluster has changed too.
 
 // report returns the present report.
 func (u *upstreamLoop) report() identity.Below {
@@ -26,7 +27,15 @@ func (u *upstreamLoop) report() identity.Below {
 			}
 		}
 	}
-	return identity.Below{Acked: u.acked, Uses: merged(signers, nil), Keys: keysForUpstream(authorities)}
+
+	// A prepared authority is not enough, because only the activation shows that this cluster's own downstream clusters
+	// have followed. All parties must also have the keys that were held back until then.
+	followed := slices.DeleteFunc(u.postQuantumKinds(), func(kind identity.AuthorityKind) bool {
+		return slices.Contains(u.ackedHeld, kind)
+	})
+	return identity.Below{
+		Acked: u.acked, Uses: merged(signers, nil), Keys: keysForUpstream(authorities), PostQuantum: followed,
+	}
 }
 
 // keysForUpstream returns the trusted JWT keys. An upstream ends the stream of a cluster that sends more than
@@ -85,13 +94,15 @@ func sameReport(a, b identity.Below) bool {
 	sameKey := func(a, b identity.JWTKey) bool {
 		return a.ID == b.ID && bytes.Equal(a.PublicKey, b.PublicKey) && a.NotAfter.Equal(b.NotAfter)
 	}
-	return a.Acked == b.Acked && slices.Equal(a.Uses, b.Uses) && slices.EqualFunc(a.Keys, b.Keys, sameKey)
+	return a.Acked == b.Acked && slices.Equal(a.Uses, b.Uses) && slices.EqualFunc(a.Keys, b.Keys, sameKey) &&
+		slices.Equal(a.PostQuantum, b.PostQuantum)
 }
 
 // acknowledge puts the upstream's latest bundle into the report once all parties have it. It reports whether any party
 // is still missing.
 func (u *upstreamLoop) acknowledge(ctx context.Context) (waits bool) {
-	if u.awaited <= u.acked {
+	upToDate := u.awaited <= u.acked && slices.Equal(u.held, u.ackedHeld)
+	if upToDate || u.awaited == 0 { // only an upstream cluster's bundle has a sequence
 		return false
 	}
 
@@ -109,7 +120,7 @@ func (u *upstreamLoop) acknowledge(ctx context.Context) (waits bool) {
 		}
 	}
 
-	u.acked = u.awaited
+	u.acked, u.ackedHeld = u.awaited, u.held
 	return false
 }
 

@@ -551,7 +551,8 @@ type ReportResponse_Party struct {
 	// What the agent says that it holds, even if the member has not reached that.
 	ClaimedSequence uint64 `protobuf:"varint,30,opt,name=claimed_sequence,json=claimedSequence,proto3" json:"claimed_sequence,omitempty"`
 	ClaimedMark     uint64 `protobuf:"varint,31,opt,name=claimed_mark,json=claimedMark,proto3" json:"claimed_mark,omitempty"`
-	Proxy           string `protobuf:"bytes,40,opt,name=proxy,proto3" json:"proxy,omitempty"` // with ReportRequest.algorithm: the SPIFFE ID of its proxy that is the reason; empty: itself
+	Proxy           string `protobuf:"bytes,40,opt,name=proxy,proto3" json:"proxy,omitempty"`                                 // with ReportRequest.algorithm: the SPIFFE ID of its proxy that is the reason; empty: itself
+	PostQuantum     bool   `protobuf:"varint,41,opt,name=post_quantum,json=postQuantum,proto3" json:"post_quantum,omitempty"` // of a cluster below: downstream.v1.Keys.post_quantum has the kind of the authority
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -698,6 +699,13 @@ func (x *ReportResponse_Party) GetProxy() string {
 	return ""
 }
 
+func (x *ReportResponse_Party) GetPostQuantum() bool {
+	if x != nil {
+		return x.PostQuantum
+	}
+	return false
+}
+
 var File_api_member_v1_member_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_member_proto_rawDesc = "" +
@@ -706,7 +714,7 @@ const file_api_member_v1_member_proto_rawDesc = "" +
 	"\rReportRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x1c\n" +
 	"\tauthority\x18\x02 \x01(\tR\tauthority\x12\x1c\n" +
-	"\talgorithm\x18\x03 \x01(\tR\talgorithm\"\x81\b\n" +
+	"\talgorithm\x18\x03 \x01(\tR\talgorithm\"\xa4\b\n" +
 	"\x0eReportResponse\x12>\n" +
 	"\x04self\x18\x01 \x01(\v2*.countersign.member.v1.ReportResponse.SelfR\x04self\x12E\n" +
 	"\aparties\x18\x02 \x03(\v2+.countersign.member.v1.ReportResponse.PartyR\aparties\x1a\xde\x02\n" +
@@ -722,7 +730,7 @@ const file_api_member_v1_member_proto_rawDesc = "" +
 	"\n" +
 	"longest_ms\x18\x06 \x01(\x03R\tlongestMs\x12\x15\n" +
 	"\x06no_key\x18\a \x01(\tR\x05noKey\x12,\n" +
-	"\x03now\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x03now\x1a\x86\x04\n" +
+	"\x03now\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x03now\x1a\xa9\x04\n" +
 	"\x05Party\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1c\n" +
 	"\tconnected\x18\x02 \x01(\bR\tconnected\x123\n" +
@@ -740,7 +748,8 @@ const file_api_member_v1_member_proto_rawDesc = "" +
 	"\binstance\x18\r \x01(\tR\binstance\x12)\n" +
 	"\x10claimed_sequence\x18\x1e \x01(\x04R\x0fclaimedSequence\x12!\n" +
 	"\fclaimed_mark\x18\x1f \x01(\x04R\vclaimedMark\x12\x14\n" +
-	"\x05proxy\x18( \x01(\tR\x05proxy\"\x10\n" +
+	"\x05proxy\x18( \x01(\tR\x05proxy\x12!\n" +
+	"\fpost_quantum\x18) \x01(\bR\vpostQuantum\"\x10\n" +
 	"\x0eKeyringRequest\"+\n" +
 	"\x0fKeyringResponse\x12\x18\n" +
 	"\akeyring\x18\x01 \x01(\fR\akeyring\"\xae\x01\n" +

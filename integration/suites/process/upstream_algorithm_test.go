@@ -59,7 +59,33 @@ func TestLateDownstreamClusterFollowsToPostQuantum(t *testing.T) {
 	}
 }
 
-// The downstream cluster holds a root back, so it acknowledges nothing and has no news for the upstream cluster.
+// A downstream cluster that holds the ML-DSA root back delays the change, and no other rotation.
+func TestOnlyAChangeWaitsForADownstreamClusterToFollow(t *testing.T) {
+	harness.Slow(t)
+	t.Parallel()
+	above := harness.NewWorld(t, 1, longerLives)
+	agent := above.Agent()
+	above.CreateEntry(append(above.OnlyAgent(), "--id", "spiffe://"+harness.TrustDomain+"/below", "--downstream")...)
+	below := harness.NewWorld(t, 1, longerLives+fmt.Sprintf(
+		"ca: {upstream: {countersign: {servers: [%q], socket: %q}}}\n", above.Members[0].Address, agent.Socket))
+	up := &harness.Rotation{World: above}
+	activated := func(s harness.RotationStatus) bool { return s.Phase == "revoke" || s.Phase == "done" }
+	waitsForBelow := func(s harness.RotationStatus) bool {
+		return s.Phase == "activate" && len(s.Gate.Waiting) == 1 &&
+			strings.Contains(s.Gate.Waiting[0].Because, "has not changed to ML-DSA")
+	}
+
+	change := []string{"bundle", "rotate", "--algorithm", "ml-dsa-65", "--accept"}
+	above.MustAdmin(change...)
+	up.Reaches("x509", "the change waits for the cluster below", waitsForBelow)
+	above.MustAdmin("bundle", "rotate", "--kind", "jwt")
+	up.Reaches("jwt", "the next classical JWT key signs", activated)
+	up.Reaches("x509", "the change still waits", waitsForBelow)
+
+	below.MustAdmin(change...)
+	up.Reaches("x509", "the ML-DSA root signs", activated)
+}
+
 func TestWarningAboutAKeyFromBelowEndsWithItsCure(t *testing.T) {
 	harness.Slow(t)
 	t.Parallel()

@@ -50,6 +50,7 @@ func (p Party) Merge(o Party) Party {
 	p.Sequence = max(p.Sequence, o.Sequence) // a party never loses a bundle
 	p.ClaimedSequence, p.ClaimedMark = max(p.ClaimedSequence, o.ClaimedSequence), max(p.ClaimedMark, o.ClaimedMark)
 	p.ReportsUse = p.ReportsUse && o.ReportsUse
+	p.PostQuantum = p.PostQuantum && o.PostQuantum
 	p.SVIDs = max(p.SVIDs, o.SVIDs)
 	if o.Until.After(p.Until) {
 		p.Until = o.Until
@@ -66,6 +67,9 @@ type Party struct {
 	ReportsUse bool
 	SVIDs      uint32
 	Until      time.Time // the latest expiry of the SVIDs that it no longer renews
+	// PostQuantum says that a downstream cluster has changed to ML-DSA for that kind of authority. Otherwise its
+	// Sequence says nothing about ML-DSA keys.
+	PostQuantum bool
 
 	// These describe a connected agent to operators. An older member leaves them out.
 	Version   string

@@ -213,7 +213,7 @@ func (s *Service) Report(req *memberv1.ReportRequest,
 			Tells: p.ReportsUse, Svids: p.SVIDs, Until: api.TimeToWire(p.Until),
 			Version: p.Version, AckedRevision: p.Revision, Workloads: p.Workloads,
 			Hostname: p.Hostname, Address: p.Address, Instance: p.Instance,
-			ClaimedSequence: p.ClaimedSequence, ClaimedMark: p.ClaimedMark, Proxy: p.Proxy,
+			ClaimedSequence: p.ClaimedSequence, ClaimedMark: p.ClaimedMark, Proxy: p.Proxy, PostQuantum: p.PostQuantum,
 		})
 		if len(msg.Parties) == PartyChunk {
 			if err := stream.Send(msg); err != nil {
@@ -287,6 +287,7 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, req *memberv
 				Hostname: identity.AgentName(p.GetHostname()), Address: rpc.ShortText(p.GetAddress()),
 				ClaimedSequence: p.GetClaimedSequence(), ClaimedMark: p.GetClaimedMark(),
 				Instance: rpc.ShortText(p.GetInstance()), Proxy: rpc.ShortText(p.GetProxy()),
+				PostQuantum: p.GetPostQuantum(),
 			})
 		}
 	}

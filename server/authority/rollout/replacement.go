@@ -47,6 +47,12 @@ func (r *Replacement) keepsRoot() bool {
 const LeaveCrossSigner = "move to a root that has not cross-signed the old root " +
 	"(docs/fix/stolen-authority.md#replace-a-stolen-root)"
 
+// FollowToPostQuantum is the remedy for a downstream cluster that has not changed to ML-DSA.
+func FollowToPostQuantum(kind identity.AuthorityKind) string {
+	return "in the downstream cluster, which needs release 0.12.0 or later, begin with: `countersign bundle rotate " +
+		"--kind " + string(kind) + " --algorithm ml-dsa-65 --dry-run`"
+}
+
 // rootRemedy says how to take the root of a stolen authority out of the bundle.
 func (r *Replacement) rootRemedy() string {
 	switch {
@@ -154,6 +160,8 @@ func (r *Replacement) judgeDownstream(id string, p livesvids.Party) Status {
 		} else {
 			s.Todo += ". If " + replaceRoot
 		}
+	case p.Connected && !p.PostQuantum && r.New != nil && r.New.Algorithm().PostQuantum():
+		s.State, s.Why, s.Todo = NotYet, "connected, but it has not changed to ML-DSA", FollowToPostQuantum(r.New.Kind)
 	case r.Tainted && s.State == HasIt && r.Old.State != identity.AuthorityRevoked:
 		s.State, s.Why = NotYet, "it has the new bundle, but accepts the old authority until that is revoked"
 	case p.Connected && s.State == NotYet && r.New != nil:
