@@ -16,8 +16,11 @@ const (
 	holdsPerSecond = 1000
 	// unanswered is the set of the sequence numbers of the SYNs that were queued lately.
 	unanswered = "unanswered"
-	// verdictMark plus a verdict is the mark of a SYN that the agent sends through the chain again.
+	// verdictMark plus a verdict is the mark that the agent gives a SYN. Unless the verdict accepts the SYN, the agent
+	// sends it through the chain again.
 	verdictMark = 0x63730000
+	// noVerdictMark is the mark of a SYN that needs a verdict, until it gets one.
+	noVerdictMark = verdictMark + 0xff
 
 	dynsetDelete = 2 // NFT_DYNSET_OP_DELETE
 )
@@ -28,6 +31,9 @@ const (
 // The queue only delays or refuses. A SYN passes as if there were none if nobody has bound the queue, if it is full,
 // or if the SYN before it got no verdict. That is why the queue is not in the output hook, where the packet still has
 // its original destination: TCP does not retransmit a packet that waits there.
+//
+// Such a SYN is still refused if its destination is dead. Otherwise the proxy would accept it, and a client that
+// relies on the failure would not go on to its next address, as from IPv6 to IPv4.
 func writeHoldTable(r *request) error {
 	const bypass = 1
 	// Kernels have the target of iptables, the expression of nftables, or both. The target's options are the queue, the
@@ -36,28 +42,34 @@ func writeHoldTable(r *request) error {
 	for _, value := range []uint16{queueNumber, 1, bypass, 0} {
 		options = binary.NativeEndian.AppendUint16(options, value)
 	}
-	sets := append(knownSets(), nftables.Set{
+	sets := []nftables.Set{{
 		ID: 1, Name: unanswered, KeyType: nftables.TypeMark, // any type of four bytes
 		Dynamic: true, HasTimeout: true, Timeout: 3 * time.Second, Size: 16 * holdsPerSecond,
-	})
+	}}
+	for _, addr := range loopbacks() {
+		known, accepted, dead := destinationSets(addr)
+		sets = append(sets, known, accepted, dead)
+	}
 	var err error
 	for _, queue := range []expr.Any{
 		&expr.Target{Name: "NFQUEUE", Rev: 3, Info: &options},
 		&expr.Queue{Num: queueNumber, Total: 1, Flag: expr.QueueFlagBypass},
 	} {
-		if err = replaceTable("hold", append(knownChains(r), holdChain(r, queue)), sets...); err == nil {
+		if err = replaceTable("hold", append(knownChains(r), holdChains(r, queue)...), sets...); err == nil {
 			break
 		}
 	}
 	return err
 }
 
-func holdChain(r *request, queue expr.Any) chain {
+func holdChains(r *request, queue expr.Any) []chain {
 	var (
 		accept, drop, reset = verdicts()
 
 		unreachable = step{&expr.Reject{Type: unix.NFT_REJECT_ICMPX_UNREACH, Code: unix.NFT_REJECT_ICMPX_HOST_UNREACH}}
 		sequence    = tcpField(4, 4)
+		noVerdict   = step{&expr.Immediate{Register: 1, Data: native(noVerdictMark)},
+			&expr.Meta{Register: 1, Key: expr.MetaKeyMARK, SourceRegister: true}}
 	)
 	got := func(verdict byte) step { return is(meta(expr.MetaKeyMARK), native(verdictMark+uint32(verdict))) }
 	change := func(operation uint32) step {
@@ -73,7 +85,7 @@ func holdChain(r *request, queue expr.Any) chain {
 		{got(verdictRefuse), reset},
 		{got(verdictUnreachable), unreachable},
 		{hasBit(expr.CtKeyMARK, knownMark), accept},
-		{in(sequence, unanswered), accept},
+		{in(sequence, unanswered), noVerdict, accept},
 	}
 	for _, addr := range loopbacks() {
 		family, source, _ := addressFields(addr)
@@ -82,7 +94,14 @@ func holdChain(r *request, queue expr.Any) chain {
 	rules = append(rules, []step{
 		hasBit(expr.CtKeySTATUS, statusDNAT),
 		{&expr.Limit{Rate: holdsPerSecond, Unit: expr.LimitTimeSecond, Burst: holdsPerSecond}},
-		change(unix.NFT_DYNSET_OP_ADD), {queue},
+		change(unix.NFT_DYNSET_OP_ADD), noVerdict, {queue},
 	})
-	return chain{"hold", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityFilter, rules}
+	// A packet that bypasses the queue skips the rest of its chain.
+	afterHold := nftables.ChainPriorityRef(*nftables.ChainPriorityFilter + 1)
+	return []chain{
+		{"hold", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityFilter, rules},
+		{"refuse_dead", nftables.ChainTypeFilter, nftables.ChainHookInput, afterHold, [][]step{
+			{is(meta(expr.MetaKeyMARK), native(noVerdictMark)), hasBit(expr.CtKeyMARK, deadMark), reset},
+		}},
+	}
 }

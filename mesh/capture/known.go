@@ -1,6 +1,8 @@
 package capture
 
 import (
+	"fmt"
+	"net/netip"
 	"time"
 
 	"github.com/google/nftables"
@@ -10,29 +12,38 @@ import (
 
 // This file keeps the agent off the path of a connection to a destination that is known to be up. The kernel learns
 // and forgets those destinations from the proxy's packets, so it needs no agent, and works with a proxy of any release.
+// In the same way it learns which destinations are dead, so that it can refuse them while the agent is away.
 
 const (
 	// knownFor is how long a destination stays known after the last connection to it began.
 	knownFor = 10 * time.Minute
-	maxKnown = 1 << 14 // in each IP family; connections to further destinations are held
+	// acceptedFor is how long a destination cannot become dead after it has accepted a connection.
+	acceptedFor = 24 * time.Hour
+	maxKnown    = 1 << 14 // in each IP family; connections to further destinations are held
 
 	// The bits of the mark of a program's connection.
 	knownMark  = 1 << 22 // its destination is known
 	silentMark = 1 << 23 // the proxy has passed on neither data from the destination nor its end
+	deadMark   = 1 << 24 // its destination is dead
 
 	statusAssured   = 1 << 2 // the connection's handshake is complete
 	statusConfirmed = 1 << 3 // an earlier packet of the connection has been sent
 )
 
-// knownSets returns a set for each of loopbacks' IP families. It holds addresses and ports as programs dial them.
-func knownSets() []nftables.Set {
-	set := func(id uint32, name string, address nftables.SetDatatype) nftables.Set {
+// destinationSets returns the sets of one IP family. They hold addresses and ports as programs dial them.
+func destinationSets(loopback netip.Addr) (known, accepted, dead nftables.Set) {
+	family, address := uint32(4), nftables.TypeIPAddr
+	if loopback.Is6() {
+		family, address = 6, nftables.TypeIP6Addr
+	}
+	set := func(id uint32, name string, timeout time.Duration) nftables.Set {
 		return nftables.Set{
-			ID: id, Name: name, KeyType: nftables.MustConcatSetType(address, nftables.TypeInetService),
-			Dynamic: true, HasTimeout: true, Timeout: knownFor, Size: maxKnown,
+			ID: id + family, Name: fmt.Sprint(name, family),
+			KeyType: nftables.MustConcatSetType(address, nftables.TypeInetService),
+			Dynamic: true, HasTimeout: true, Timeout: timeout, Size: maxKnown,
 		}
 	}
-	return []nftables.Set{set(2, "known4", nftables.TypeIPAddr), set(3, "known6", nftables.TypeIP6Addr)}
+	return set(10, "known", knownFor), set(20, "accepted", acceptedFor), set(30, "dead", knownFor)
 }
 
 // knownChains marks the connections to known destinations. Both chains see the address that the program dialled: the
@@ -46,6 +57,11 @@ func knownSets() []nftables.Set {
 // It is also forgotten when a handshake with it ends in a reset, from either side. A health check may reset its
 // connection before the proxy can, or even before the proxy hears of it. It would otherwise keep a dead destination
 // known for ever.
+//
+// A destination is dead from the proxy's SYN until it accepts, which covers a refusal, an ICMP error and
+// silence. Nothing revives a dead destination while the agent is away, because the proxy then hears of no connect to
+// it. So a destination that has accepted a connection does not become dead, or the restart of a server could last as
+// long as the agent's outage. That includes a connection which the proxy has accepted without a verdict.
 func knownChains(r *request) []chain {
 	var (
 		accept, _, _   = verdicts()
@@ -58,15 +74,15 @@ func knownChains(r *request) []chain {
 		heard = step{mark, bitwise(native(^uint32(silentMark)), native(0)),
 			&expr.Ct{Register: 1, Key: expr.CtKeyMARK, SourceRegister: true}}
 	)
-	var abandoned, refused [][]step
+	var abandoned, handshakes [][]step
 	dials := [][]step{{flagsAreNot(flagSYN|flagACK, flagSYN), accept}}
 	replies := [][]step{
 		{{mark}, is(bitwise(native(silentMark), native(0)), native(0)), accept},
 		{is(&expr.Ct{Register: 1, Key: expr.CtKeyDIRECTION}, []byte{0}), accept},
 		{flagsAreNot(flagPSH|flagFIN, 0), heard, accept},
 	}
-	for i, set := range knownSets() {
-		addr := loopbacks()[i]
+	for _, addr := range loopbacks() {
+		known, accepted, dead := destinationSets(addr)
 		family, source, destination := addressFields(addr)
 		key := func(address expr.Any, portOffset uint32) step {
 			return step{address, &expr.Payload{
@@ -74,21 +90,29 @@ func knownChains(r *request) []chain {
 				Base:         expr.PayloadBaseTransportHeader, Offset: portOffset, Len: 2,
 			}}
 		}
-		change := func(operation uint32) step {
+		change := func(set nftables.Set, operation uint32) step {
 			return step{&expr.Dynset{SrcRegKey: 1, SetName: set.Name, SetID: set.ID, Operation: operation}}
 		}
+		isIn := func(set nftables.Set, want bool) step {
+			return step{&expr.Lookup{SourceRegister: 1, SetName: set.Name, SetID: set.ID, Invert: !want}}
+		}
 		from, to := key(source, 0), key(destination, 2)
-		isKnown := step{&expr.Lookup{SourceRegister: 1, SetName: set.Name, SetID: set.ID}}
-		abandoned = append(abandoned, []step{hasFlags(flagRST, flagRST), halfOpen, family, to, change(dynsetDelete)})
-		refused = append(refused, []step{hasFlags(flagRST, flagRST), halfOpen, family, from, change(dynsetDelete)})
+		forget := change(known, dynsetDelete)
+		abandoned = append(abandoned, []step{hasFlags(flagRST, flagRST), halfOpen, family, to, forget})
+		handshakes = append(handshakes,
+			[]step{hasFlags(flagRST, flagRST), halfOpen, family, from, forget},
+			[]step{hasFlags(flagSYN|flagACK, flagSYN|flagACK), family, from,
+				change(dead, dynsetDelete), change(accepted, unix.NFT_DYNSET_OP_UPDATE)})
 		dials = append(dials,
-			[]step{program, family, to, isKnown, setMark(knownMark)},
-			[]step{proxy, repeated, family, to, change(dynsetDelete)})
+			[]step{program, family, to, isIn(known, true), setMark(knownMark)},
+			[]step{program, family, to, isIn(dead, true), setMark(deadMark)},
+			[]step{proxy, family, to, isIn(accepted, false), change(dead, unix.NFT_DYNSET_OP_UPDATE)},
+			[]step{proxy, repeated, family, to, forget})
 		replies = append(replies,
-			[]step{hasFlags(flagSYN, flagSYN), family, from, change(unix.NFT_DYNSET_OP_UPDATE)},
-			[]step{hasFlags(flagRST, flagRST), family, from, change(dynsetDelete)})
+			[]step{hasFlags(flagSYN, flagSYN), family, from, change(known, unix.NFT_DYNSET_OP_UPDATE)},
+			[]step{hasFlags(flagRST, flagRST), family, from, forget})
 	}
-	dials, replies = append(abandoned, dials...), append(refused, replies...)
+	dials, replies = append(abandoned, dials...), append(handshakes, replies...)
 	return []chain{
 		{"dials", nftables.ChainTypeFilter, nftables.ChainHookOutput, nftables.ChainPriorityMangle, dials},
 		{"replies", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityFilter, replies},

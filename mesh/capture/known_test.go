@@ -163,3 +163,69 @@ func TestAResetHandshakeIsForgotten(t *testing.T) {
 		pod.want(programUser, f.far+":90", "refused")
 	}
 }
+
+// A client of a dual-stack Service goes on to its second address only if the connect to the first one fails.
+func TestADeadDestinationIsRefusedWithoutTheAgent(t *testing.T) {
+	t.Parallel()
+	pod, far := newPair(t)
+	pod.capture(validRequest())
+	pod.startProxy()
+	far.run("nft", `table inet closed { chain c { type filter hook input priority 0
+		tcp dport 91 reject with icmpx host-unreachable
+	}; }`, "-f", "-")
+	predial := func(_ context.Context, _, to netip.AddrPort) error {
+		c, err := pod.dialWith(net.Dialer{}, mesh.ProxyUser, to.String())
+		if err != nil {
+			return unix.ECONNREFUSED
+		}
+		return c.Close()
+	}
+	var agent relay
+	go pod.openQueue(&agent).Serve(t.Context(), predial)
+	wantAll := func(port, want string) {
+		t.Helper()
+		for _, f := range families {
+			pod.want(programUser, f.far+port, want)
+		}
+	}
+
+	// Port 80 is down for a restart, and the ports 90 and 91 have never been up.
+	restarting := far.listen(programUser, ":80", func(c *net.TCPConn) { io.WriteString(c, "far\n") })
+	wantAll(":80", "out far")
+	restarting.Close()
+	for _, f := range families {
+		pod.want(mesh.ProxyUser, f.far+":80", "refused")
+	}
+	for _, port := range []string{":80", ":90", ":91"} {
+		wantAll(port, "refused")
+	}
+
+	agent.stop()
+	far.greet("far", 80, 92)
+	wantAll(":80", "out far")
+	wantAll(":92", "out far")
+	for range 2 {
+		wantAll(":90", "refused")
+		wantAll(":91", "refused")
+	}
+
+	// A destination that first fails during the outage can still come up.
+	for _, f := range families {
+		if c, got := pod.open(net.Dialer{}, programUser, f.far+":93"); c == nil {
+			t.Fatalf("to %s:93: %q, want the proxy to accept", f.far, got)
+		} else {
+			c.Close()
+		}
+	}
+	far.greet("far", 93)
+	wantAll(":93", "out far")
+
+	pod.capture(validRequest())
+	queue := pod.openQueue(&agent)
+	wantAll(":90", "refused") // nobody serves the queue yet, as if the agent were frozen
+	queue.Close()
+
+	go pod.openQueue(&agent).Serve(t.Context(), predial)
+	far.greet("far", 90)
+	wantAll(":90", "out far")
+}

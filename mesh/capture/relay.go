@@ -185,13 +185,11 @@ func (r *relay) answer() {
 }
 
 func (r *relay) give(id []byte, verdict byte) error {
-	header := func(action uint32) netlink.Attribute {
-		data := append(binary.BigEndian.AppendUint32(nil, action), id...)
-		return netlink.Attribute{Type: attrVerdictHeader, Data: data}
-	}
+	action := uint32(nfRepeat)
 	if verdict == verdictAccept {
-		return r.send(messageVerdict, header(nfAccept))
+		action = nfAccept
 	}
-	return r.send(messageVerdict, header(nfRepeat),
+	return r.send(messageVerdict,
+		netlink.Attribute{Type: attrVerdictHeader, Data: append(binary.BigEndian.AppendUint32(nil, action), id...)},
 		netlink.Attribute{Type: attrMark, Data: binary.BigEndian.AppendUint32(nil, verdictMark+uint32(verdict))})
 }
