@@ -187,21 +187,24 @@ func examineUnfollowed(x *checks.Report, k *config.Kubernetes, managers iter.Seq
 	if !k.Forms() || k.Resources {
 		return
 	}
+	nouns := map[string]string{ // of the commands for each kind of resource
+		"workloadidentity": "entry", "intention": "intention", "federatedtrustdomain": "federation",
+		"kubecluster": "kube",
+	}
 	for manager := range managers {
-		switch kind, rest, _ := strings.Cut(manager, "/"); kind {
-		case "workloadidentity", "intention", "federatedtrustdomain", "kubecluster":
-			if strings.HasPrefix(rest, k.Cluster+"/") {
-				x.Put(finding.Finding{
-					Severity: checks.Warning,
-					Subject:  place.KubeCluster(k.Cluster),
-					Problem: "the members no longer watch this cluster's custom resources. Records created from " +
-						"them, such as " + manager + ", stay in effect even if you change or delete the resource",
-					Remedy: "first apply all custom resources that you need, because records without a resource " +
-						"will be deleted. Then install again with resources=true. To stop using custom resources, " +
-						"delete them before you turn that value off",
-				})
-				return
-			}
+		kind, rest, _ := strings.Cut(manager, "/")
+		if noun := nouns[kind]; noun != "" && strings.HasPrefix(rest, k.Cluster+"/") {
+			x.Put(finding.Finding{
+				Severity: checks.Warning,
+				Subject:  place.KubeCluster(k.Cluster),
+				Problem: "the members no longer watch this cluster's custom resources. Records created from " +
+					"them, such as " + manager + ", stay in effect even if you change or delete the resource",
+				Remedy: "first apply all custom resources that you need, because records without a resource " +
+					"will be deleted. Then install again with resources=true. To stop using custom resources, " +
+					"delete them before you turn that value off",
+				Command: "countersign " + noun + " list -o wide",
+			})
+			return
 		}
 	}
 }

@@ -83,18 +83,27 @@ func TestRecordsOfUnfollowedResourcesAreReported(t *testing.T) {
 	for name, c := range map[string]struct {
 		config   config.Kubernetes
 		managers []string
-		want     int
+		want     string // the noun of the finding's command; empty: no finding
 	}{
-		"entries":             {off, []string{"", "workloadidentity/main/web", "workloadidentity/main/db"}, 1},
-		"a rule":              {off, []string{"intention/main/shop/web"}, 1},
-		"they are followed":   {on, []string{"workloadidentity/main/web"}, 0},
-		"of others":           {off, []string{"workloadidentity/main-2/web", "git/main/web", ""}, 0},
-		"members on machines": {config.Kubernetes{Cluster: "main"}, []string{"workloadidentity/main/web"}, 0},
+		"entries":             {off, []string{"", "workloadidentity/main/web", "workloadidentity/main/db"}, "entry"},
+		"a rule":              {off, []string{"intention/main/shop/web"}, "intention"},
+		"a partner":           {off, []string{"federatedtrustdomain/main/other"}, "federation"},
+		"a cluster":           {off, []string{"kubecluster/main/west"}, "kube"},
+		"they are followed":   {on, []string{"workloadidentity/main/web"}, ""},
+		"of others":           {off, []string{"workloadidentity/main-2/web", "git/main/web", ""}, ""},
+		"members on machines": {config.Kubernetes{Cluster: "main"}, []string{"workloadidentity/main/web"}, ""},
 	} {
 		var x checks.Report
 		examineUnfollowed(&x, &c.config, slices.Values(c.managers))
-		if len(x.Findings) != c.want {
-			t.Errorf("%s: found %v, want %d findings", name, x.Findings, c.want)
+		var got, want []string
+		for _, f := range x.Findings {
+			got = append(got, f.Command)
+		}
+		if c.want != "" {
+			want = []string{"countersign " + c.want + " list -o wide"}
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("%s: the findings have the commands %q, want %q", name, got, want)
 		}
 	}
 }

@@ -125,7 +125,7 @@ var Kinds = []Kind{
 		"settings for the logins of Vault clients that cannot work, or that accept tokens for an API server"},
 	{"kube-settings", "countersign kube list -o wide",
 		"chart values or settings that differ from the registration of the members' Kubernetes cluster"},
-	{"resources-off", "countersign entry list -o wide",
+	{"resources-off", "",
 		"records that were created from custom resources in the members' Kubernetes cluster, although " +
 			"`resources` is off"},
 	{"intention-resources", "countersign intention list -o wide",
