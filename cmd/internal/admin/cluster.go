@@ -46,8 +46,8 @@ func clusterCommand(a *admin) *cobra.Command {
 		ValidArgsFunction: a.completeMembers,
 		Annotations:       map[string]string{cli.Warns: "true"},
 		Aliases:           []string{"delete"},
-		Long: `Remove a member permanently. To rejoin, it needs an empty data_dir and a new join token. The command
-fails if fewer than a majority of the remaining members would be up.
+		Long: `Remove a member permanently. To rejoin, a machine needs an empty data_dir and a new join token, and a pod
+needs a restart. The command fails if fewer than a majority of the remaining members would be up.
 
 Anyone with the removed member's disk and key encryption key can still decrypt the CA's keys:
 see docs/operate/cluster.md.`,
@@ -59,7 +59,9 @@ see docs/operate/cluster.md.`,
 			})
 		},
 	}, behaviour{
-		dryRun: true, done: "Removed member NAME from the cluster. Stop that member, and empty its data_dir",
+		dryRun: true,
+		done: "Removed member NAME from the cluster. On a machine, stop that member, and empty its data_dir. " +
+			"On Kubernetes, its pod joins again when it restarts, unless you lower members.replicas",
 	})
 	transfer := &cobra.Command{
 		Use: "transfer-leader [NAME]", Short: "Transfer leadership to another member", Args: cobra.MaximumNArgs(1),
