@@ -53,13 +53,19 @@ webhooks:
 		t.Errorf("AKS may edit it: the annotations are %v", got.Annotations)
 	}
 	const name, added = " kubernetes.io/metadata.name", " kubernetes.azure.com/managedby control-plane"
-	for i, want := range []string{" countersign.io/mesh" + name + added, " countersign.io/mesh" + name, name + added} {
+	for _, h := range got.Webhooks {
+		want := " countersign.io/mesh" + name + added
+		if h.Name == "outside.mesh.countersign.io" {
+			want = " countersign.io/mesh" + name
+		} else if strings.HasSuffix(h.Name, "token.spire.countersign.io") {
+			want = name + added
+		}
 		keys := ""
-		for _, e := range got.Webhooks[i].NamespaceSelector.MatchExpressions {
+		for _, e := range h.NamespaceSelector.MatchExpressions {
 			keys += " " + e.Key
 		}
 		if keys != want {
-			t.Errorf("%s selects by%s, want%s", got.Webhooks[i].Name, keys, want)
+			t.Errorf("%s selects by%s, want%s", h.Name, keys, want)
 		}
 	}
 }

@@ -2,6 +2,7 @@ package deploy_test
 
 import (
 	"errors"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -20,11 +21,32 @@ import (
 
 const publishes = "admissionregistration.k8s.io mutatingwebhookconfigurations countersign-mesh get,list,watch,update"
 
+// afterTries checks the entries that try the first webhook in case a member is frozen, and returns the others. The
+// tries must reject no pod, share the webhook's connections, and end once the pod has what the webhook adds.
+func afterTries(t *testing.T, hooks []admissionv1.MutatingWebhook, added string) []admissionv1.MutatingWebhook {
+	t.Helper()
+	const tries = 4
+	if len(hooks) <= tries {
+		t.Fatalf("there are %d entries, want %d tries and a webhook", len(hooks), tries)
+	}
+	last := hooks[tries]
+	for _, h := range hooks[:tries] {
+		if *h.FailurePolicy != admissionv1.Ignore || *h.TimeoutSeconds != 2 ||
+			!reflect.DeepEqual(h.ClientConfig, last.ClientConfig) ||
+			!reflect.DeepEqual(h.NamespaceSelector, last.NamespaceSelector) ||
+			len(h.MatchConditions) != 2 || h.MatchConditions[0] != last.MatchConditions[0] ||
+			!strings.Contains(h.MatchConditions[1].Expression, added) {
+			t.Errorf("the entry is %+v, want a try of %+v", h, last)
+		}
+	}
+	return hooks[tries:]
+}
+
 // checkWebhook follows a call from the API server to the pods of app, which have that port and those settings.
 func checkWebhook(t *testing.T, got map[string]object, app string, c corev1.Container, settings config.Mesh) {
 	t.Helper()
-	hooks := into[admissionv1.MutatingWebhookConfiguration](t,
-		got["MutatingWebhookConfiguration/"+settings.Configuration]).Webhooks
+	hooks := afterTries(t, into[admissionv1.MutatingWebhookConfiguration](t,
+		got["MutatingWebhookConfiguration/"+settings.Configuration]).Webhooks, mesh.Container)
 	h := hooks[0]
 	if to := h.ClientConfig.Service; *h.FailurePolicy != admissionv1.Fail || h.ClientConfig.CABundle != nil ||
 		to.Name != settings.Service || to.Namespace != "cs" || *to.Path != webhook.Path ||

@@ -42,8 +42,8 @@ func TestSPIRE(t *testing.T) {
 		len(agent.MoreSockets) != 2 || !slices.Equal(agent.MoreSockets, k.Mesh.Tokens.Sockets) {
 		t.Errorf("members have %+v, agents %+v", k, agent)
 	}
-	hooks := into[admissionv1.MutatingWebhookConfiguration](t,
-		got["MutatingWebhookConfiguration/countersign-mesh"]).Webhooks
+	hooks := afterTries(t, into[admissionv1.MutatingWebhookConfiguration](t,
+		got["MutatingWebhookConfiguration/countersign-mesh"]).Webhooks, "countersign-token")
 	if len(hooks) != 1 || *hooks[0].ClientConfig.Service.Path != webhook.TokenPath ||
 		*hooks[0].FailurePolicy != admissionv1.Ignore {
 		t.Errorf("the webhooks are %+v", hooks)

@@ -143,6 +143,25 @@ matchConditions:
       && !{{ include "countersign.webhook.hasProxy" . }})
 {{- end }}
 
+{{/* The entries that go before the webhook "name". "hook" has its fields, and ends with its matchConditions. "done" is true in CEL once
+it has changed a pod.
+
+A frozen member gets connections until its probes fail, and the API server repeats no call. So each of these entries tries the webhook
+unless an earlier one has succeeded. A timeout closes the connection, and the next one may lead to another member. The API server shares
+connections among entries with the same clientConfig, so "name" then uses the one that has answered. It still has the last word, because
+a pod's author can make "done" true. */}}
+{{- define "countersign.webhook.tries" -}}
+{{- range list 1 2 3 4 }}
+- name: try-{{ . }}.{{ $.name }}
+  failurePolicy: Ignore
+  timeoutSeconds: 2
+  reinvocationPolicy: Never
+  {{- $.hook | nindent 2 }}
+    - name: not-done
+      expression: {{ printf "!%s" $.done | quote }}
+{{- end }}
+{{- end }}
+
 {{/* In CEL: the pod gets no proxy. */}}
 {{- define "countersign.webhook.skips" -}}
 object.metadata.?annotations[?'countersign.io/inject'].orValue('') == 'false'

@@ -64,29 +64,37 @@
   verbs: [list, watch]
 {{- end }}
 
-{{/* The webhook for pods that mount one of the sockets. The condition is that of inject.Token. */}}
+{{/* The webhook for pods that mount one of the sockets. */}}
 {{- define "countersign.spire.webhook" -}}
-{{- $paths := list -}}
-{{- range printf "%s %s" (include "countersign.spire.sockets" .) (include "countersign.spire.folders" .) | splitList " " -}}
-{{- $paths = append $paths (regexReplaceAll "^/var/run/" . "/run/" | regexQuoteMeta) -}}
-{{- end -}}
+{{- $hook := include "countersign.spire.webhook.fields" . -}}
+{{- $done := "object.spec.?volumes.orValue([]).exists(v, v.?name.orValue('') == 'countersign-token')" -}}
+{{ include "countersign.webhook.tries" (dict "name" "token.spire.countersign.io" "hook" $hook "done" $done) | trim }}
 # Pods can be created while the webhook is down. The agent then tells them which volume they lack.
 - name: token.spire.countersign.io
   failurePolicy: Ignore
   timeoutSeconds: 5
   reinvocationPolicy: IfNeeded
-  admissionReviewVersions: [v1]
-  sideEffects: None
-  clientConfig:
-    service: {namespace: {{ include "countersign.namespace" . | quote }}, name: countersign-webhook, port: 443, path: /token}
-  rules:
-    - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods], scope: Namespaced}
-  namespaceSelector:
-    matchExpressions:
-      - {key: kubernetes.io/metadata.name, operator: NotIn, values: [{{ include "countersign.webhook.exempt" . }}]}
-      {{- include "countersign.webhook.added" (dict "name" "token.spire.countersign.io") | replace "\n" "\n  " }}
-  matchConditions:
-    - name: mounts-a-socket
-      expression: >-
-        object.spec.?volumes.orValue([]).exists(v, v.?hostPath.?path.orValue('').matches(r'^(/var)?({{ join "|" $paths }})/*$'))
+  {{- $hook | nindent 2 }}
+{{- end }}
+
+{{/* Its other fields. The condition is that of inject.Token. */}}
+{{- define "countersign.spire.webhook.fields" -}}
+{{- $paths := list -}}
+{{- range printf "%s %s" (include "countersign.spire.sockets" .) (include "countersign.spire.folders" .) | splitList " " -}}
+{{- $paths = append $paths (regexReplaceAll "^/var/run/" . "/run/" | regexQuoteMeta) -}}
+{{- end -}}
+admissionReviewVersions: [v1]
+sideEffects: None
+clientConfig:
+  service: {namespace: {{ include "countersign.namespace" . | quote }}, name: countersign-webhook, port: 443, path: /token}
+rules:
+  - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods], scope: Namespaced}
+namespaceSelector:
+  matchExpressions:
+    - {key: kubernetes.io/metadata.name, operator: NotIn, values: [{{ include "countersign.webhook.exempt" . }}]}
+    {{- include "countersign.webhook.added" (dict "name" "token.spire.countersign.io") }}
+matchConditions:
+  - name: mounts-a-socket
+    expression: >-
+      object.spec.?volumes.orValue([]).exists(v, v.?hostPath.?path.orValue('').matches(r'^(/var)?({{ join "|" $paths }})/*$'))
 {{- end }}

@@ -32,12 +32,14 @@ metadata:
   annotations: {{- mustMergeOverwrite (dict "admissions.enforcer/disabled" "true") ((($.Values.mesh).webhook).configurationAnnotations | default dict) | toYaml | nindent 4 }}
 webhooks:
   {{- if ($.Values.mesh).enabled }}
+  {{- $hook := include "countersign.webhook" (dict "root" $ "name" "mesh.countersign.io" "not" "!") }}
+  {{- include "countersign.webhook.tries" (dict "name" "mesh.countersign.io" "hook" $hook "done" (include "countersign.webhook.hasProxy" $)) | trim | nindent 2 }}
   # No pod of the mesh is created without its proxy.
   - name: mesh.countersign.io
     failurePolicy: Fail
     timeoutSeconds: 10
     reinvocationPolicy: IfNeeded
-    {{- include "countersign.webhook" (dict "root" $ "name" "mesh.countersign.io" "not" "!") | nindent 4 }}
+    {{- $hook | nindent 4 }}
   # Pods that get no proxy are only warned, so they can be created while the webhook is down.
   - name: outside.mesh.countersign.io
     failurePolicy: Ignore
