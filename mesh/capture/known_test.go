@@ -171,10 +171,14 @@ func TestADeadDestinationIsRefusedWithoutTheAgent(t *testing.T) {
 	pod.capture(validRequest())
 	pod.startProxy()
 	far.run("nft", `table inet closed { chain c { type filter hook input priority 0
-		tcp dport 91 reject with icmpx host-unreachable
+		tcp dport 91 drop
 	}; }`, "-f", "-")
 	predial := func(_ context.Context, _, to netip.AddrPort) error {
-		c, err := pod.dialWith(net.Dialer{}, mesh.ProxyUser, to.String())
+		var d net.Dialer
+		if to.Port() == 91 { // it is silent, and the verdict must come before the program repeats its SYN
+			d.Timeout = answerWithin / 2
+		}
+		c, err := pod.dialWith(d, mesh.ProxyUser, to.String())
 		if err != nil {
 			return unix.ECONNREFUSED
 		}
