@@ -70,6 +70,25 @@ func checkWebhook(t *testing.T, got map[string]object, app string, c corev1.Cont
 	}
 }
 
+// A proxy has the agent's image, so it needs the agent's credentials unless the values name others.
+func TestProxyPullSecrets(t *testing.T) {
+	for more, want := range map[string][]string{
+		"mesh: {enabled: true}":                                                       nil,
+		"mesh: {enabled: true}\nimage: {pullSecrets: [a, b]}":                         {"a", "b"},
+		"mesh: {enabled: true, proxy: {pullSecrets: [c]}}\nimage: {pullSecrets: [a]}": {"c"},
+	} {
+		got := render(t, deploy.Options{Namespace: "cs", AppVersion: "7", Values: values(t, required+more)})
+		text := into[corev1.ConfigMap](t, got["ConfigMap/countersign"]).Data["server.yaml"]
+		c, err := config.ParseServer("server.yaml", []byte(text+"\nname: countersign-0\n"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := c.Kubernetes.Mesh.PullSecrets; !slices.Equal(got, want) {
+			t.Errorf("with %q, proxies get the pull secrets %q, want %q", more, got, want)
+		}
+	}
+}
+
 func TestMesh(t *testing.T) {
 	got := render(t, deploy.Options{Namespace: "cs", AppVersion: "7", Values: values(t, required+
 		"mesh: {enabled: true, proxy: {resources: {limits: {cpu: 1, memory: 134217728}}, pullSecrets: [a]}}")})

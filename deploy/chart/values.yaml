@@ -36,7 +36,7 @@ image:
   # default: the chart's appVersion
   tag: ""
   pullPolicy: IfNotPresent
-  # names of Secrets, in the release's namespace
+  # names of Secrets, in the release's namespace and in each namespace of the mesh (docs/install/kubernetes-options.md#from-a-private-registry)
   pullSecrets: []
 
 # text or json, on standard error
@@ -334,7 +334,7 @@ mesh:
     resources:
       requests: {cpu: 100m, memory: 32Mi}
       limits: {memory: 256Mi}
-    # names of Secrets that are added to each pod's imagePullSecrets, and must exist in the pod's own namespace
+    # names of Secrets that are added to each pod's imagePullSecrets, and must exist in the pod's own namespace; default: image.pullSecrets
     pullSecrets: []
     # SPIFFE IDs that may read who calls whom from each proxy, such as Prometheus's; with monitoring.enabled, proxies are then scraped
     metricsReaders: []

@@ -81,7 +81,8 @@ AKS has owned that field since, so a server-side apply of any other value is a c
 {{- with ((.Values.mesh).proxy).resources -}}
 {{- $mesh = set $mesh "resources" . -}}
 {{- end -}}
-{{- with ((.Values.mesh).proxy).pullSecrets -}}
+{{- /* From Kubernetes 1.35, a pod needs credentials of its own even for an image that the agent has pulled to its node. */ -}}
+{{- with ((.Values.mesh).proxy).pullSecrets | default .Values.image.pullSecrets -}}
 {{- $mesh = set $mesh "pull_secrets" . -}}
 {{- end -}}
 {{- with ((.Values.mesh).proxy).metricsReaders -}}

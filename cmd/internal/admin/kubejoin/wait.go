@@ -111,8 +111,8 @@ func (r *rollout) likelyCause(kubectl string, servers []string) string {
 		switch {
 		case !isWaiting(s):
 		case strings.Contains(s.State.Waiting.Reason, "Image"):
-			return fmt.Sprintf("The image %s cannot be pulled (%s). Check the values image.registry and image.tag",
-				s.Image, s.State.Waiting.Reason)
+			return fmt.Sprintf("The image %s cannot be pulled (%s). Check the values image.registry, image.tag and "+
+				"image.pullSecrets", s.Image, s.State.Waiting.Reason)
 		case s.State.Waiting.Reason == "CrashLoopBackOff":
 			return "The agents keep exiting after they start. The " + reach + ". " + logs
 		}
