@@ -2,6 +2,7 @@ package files
 
 import (
 	"errors"
+	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -104,6 +105,7 @@ func TestSignalGoesOnlyToAProcessFromBeforeTheChangeAndThePIDFile(t *testing.T) 
 
 	// The error advises to touch the file. That must also work on a file system whose clock is ahead.
 	r := newReloader([]Hook{h}, nil, nil, 0)
+	r.datePIDFiles()
 	r.changed(0)
 	must(t, os.Chtimes(h.PIDFile, time.Time{}, time.Now().Add(2*time.Hour)))
 	must(t, h.sendSignal(r.last))
@@ -113,11 +115,16 @@ func TestSignalGoesOnlyToAProcessFromBeforeTheChangeAndThePIDFile(t *testing.T) 
 // In a bubble the wall clock shows the year 2000 and jumps ahead at will, while the kernel's uptime does neither.
 func TestJumpOfTheClockDoesNotChangeWhenAPIDFileWasWritten(t *testing.T) {
 	h := Hook{Signal: "USR1", PIDFile: t.TempDir() + "/pid"}
-	r := newReloader([]Hook{h}, nil, nil, 0)
+	r := newReloader([]Hook{h}, nil, slog.New(slog.DiscardHandler), time.Millisecond)
+	go r.run(t.Context())
 	must(t, os.WriteFile(h.PIDFile, []byte("1"), 0o600))
 	modified := time.Now().Add(-time.Minute).Truncate(time.Second)
 	must(t, os.Chtimes(h.PIDFile, time.Time{}, modified))
-	r.datePIDFiles()
+	eventually(t, "the write is seen", func() bool {
+		r.last.pidFiles.mu.Lock()
+		defer r.last.pidFiles.mu.Unlock()
+		return r.last.pidFiles.seen[h.PIDFile].modified.Equal(modified)
+	})
 	latest := uptime() - time.Minute + 2*time.Second
 
 	synctest.Test(t, func(t *testing.T) {

@@ -117,7 +117,6 @@ func (k *keeper) keep(ctx context.Context, cannotStart func()) {
 		Backoff: retry.Backoff{Min: k.interval, Max: k.interval}, // a program may be waiting for the repair
 	}
 	write.Every(ctx, k.interval, func(ctx context.Context) error {
-		k.reloads.datePIDFiles()
 		err := k.update(ctx)
 		for errors.Is(err, errInterrupted) {
 			err = k.update(ctx)

@@ -29,15 +29,13 @@ type reloader struct {
 }
 
 func newReloader(hooks []Hook, program *child, log *slog.Logger, minRetry time.Duration) *reloader {
-	r := &reloader{
+	return &reloader{
 		hooks: hooks, child: program, log: log, minRetry: minRetry, wake: retry.NewSignal(),
 		last: change{pidFiles: newPIDFiles()},
 	}
-	r.datePIDFiles()
-	return r
 }
 
-// datePIDFiles must be called regularly, so that a jump of the clock cannot come between a write and its dating.
+// datePIDFiles runs regularly, so that a jump of the clock cannot come between a write and its dating.
 func (r *reloader) datePIDFiles() {
 	for _, h := range r.hooks {
 		if h.PIDFile == "" {
@@ -79,6 +77,13 @@ func (r *reloader) run(ctx context.Context) {
 	if r.child != nil {
 		running.Go(func() { r.child.supervise(ctx, r.dirs, r.log, r.minRetry) })
 	}
+
+	running.Go(func() {
+		r.datePIDFiles()
+		for retry.Sleep(ctx, r.minRetry) {
+			r.datePIDFiles()
+		}
+	})
 
 	var pending []Hook
 	var due change

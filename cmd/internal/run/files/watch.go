@@ -88,7 +88,6 @@ func (w *Watch) follow(ctx context.Context, dir string, interval time.Duration, 
 	running.Go(func() { reloads.run(ctx) })
 
 	for retry.Sleep(ctx, interval) {
-		reloads.datePIDFiles()
 		if now, err := os.Readlink(link); err == nil && now != last {
 			last = now
 			changed()
