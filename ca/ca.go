@@ -56,7 +56,7 @@ type Config struct {
 	// of leaves that ask for none, and of the member's own; default identity.DefaultX509TTL
 	X509TTL   time.Duration
 	JWTTTL    time.Duration // of tokens that ask for none; default identity.DefaultJWTTL
-	JWTIssuer string        // iss of tokens, an https URL; empty: they have none
+	JWTIssuer string        // iss of tokens; empty: they have none
 	// BasisAudience is that of the JWT-SVIDs that carry their basis even if they came through no agent.
 	BasisAudience string
 	IssuerTTL     time.Duration // at least twice X509TTL; default DefaultIssuerTTL
@@ -132,11 +132,6 @@ func New(cfg Config) (*CA, error) {
 	if cfg.JWTTTL < identity.MinTTL || cfg.JWTTTL > identity.MaxJWTTL {
 		errs = append(errs, fmt.Errorf("%w: JWT TTL %v must be from %v to %v",
 			identity.ErrInvalid, cfg.JWTTTL, identity.MinTTL, identity.MaxJWTTL))
-	}
-	if cfg.JWTIssuer != "" {
-		if err := identity.CheckIssuer(cfg.JWTIssuer); err != nil {
-			errs = append(errs, fmt.Errorf("JWT issuer: %w", err))
-		}
 	}
 	if cfg.IssuerTTL < 2*cfg.X509TTL {
 		errs = append(errs,

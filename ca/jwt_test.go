@@ -81,10 +81,9 @@ func TestJWTIssuer(t *testing.T) {
 	if _, claims := r.token(t); len(claims) != 5 || claims["iss"] != "https://ca.example.org" {
 		t.Errorf("%v", claims)
 	}
-	cfg := r.cfg
-	cfg.JWTIssuer = "http://ca.example.org/"
-	if _, err := New(cfg); !errors.Is(err, identity.ErrInvalid) {
-		t.Errorf("an issuer that is none: %v", err)
+	r.cfg.JWTIssuer = `spire "one"`
+	if _, claims := r.token(t); claims["iss"] != r.cfg.JWTIssuer {
+		t.Errorf("claims = %v, want the issuer %s", claims, r.cfg.JWTIssuer)
 	}
 }
 

@@ -99,6 +99,8 @@ func TestOIDCDefaults(t *testing.T) {
 		"public: {listen: ':443', url: 'https://ca.example.org/'}":                        "https://ca.example.org",
 		"public: {listen: ':443', url: 'https://ca.example.org'}\noidc: {off: true}":      "",
 		"public: {listen: ':443', url: 'https://a'}\noidc: {issuer: 'https://b.org/c/d'}": "https://b.org/c/d",
+		"public: {listen: ':443'}\njwt_issuer: spire":                                     "",
+		"public: {listen: ':443', url: 'https://a'}\noidc: {off: true}\njwt_issuer: a b":  "",
 		"oidc: {issuer: 'https://b.org'}":                                                 "https://b.org",
 	} {
 		s, err := ParseServer("x", []byte(goodServer+yaml))
@@ -188,6 +190,17 @@ func TestServerFaults(t *testing.T) {
 		},
 		"oidc off with issuer": {
 			goodServer + "oidc: {off: true, issuer: 'https://x.org'}\n", []string{"oidc.issuer and oidc.off"},
+		},
+		"two issuers": {
+			goodServer + "jwt_issuer: spire\noidc: {issuer: 'https://x.org'}\n", []string{"cannot be combined"},
+		},
+		"an issuer that would end discovery": {
+			goodServer + "jwt_issuer: spire\npublic: {listen: ':443', url: 'https://a'}\n", []string{"off: true"},
+		},
+		"an issuer with a line break": {goodServer + "jwt_issuer: \"a\\nb\"\n", []string{"jwt_issuer"}},
+		"an issuer with a space":      {goodServer + "jwt_issuer: 'a '\n", []string{"at either end"}},
+		"a long issuer": {
+			goodServer + "jwt_issuer: " + strings.Repeat("a", 256) + "\n", []string{"at most 255 bytes"},
 		},
 		"half a certificate": {
 			goodServer + "public: {tls: {cert_file: /a}}\n", []string{"must be set together", "requires public.listen"},

@@ -10,7 +10,7 @@ import (
 // OIDC configures discovery for consumers of JWT-SVIDs that do not know SPIFFE. With an issuer, public.listen serves
 // the discovery document and the keys. It must be the same on every member.
 type OIDC struct {
-	Off bool `yaml:"off"` // no iss in JWT-SVIDs, and nothing is served
+	Off bool `yaml:"off"` // nothing is served, and JWT-SVIDs have no iss unless jwt_issuer is set
 	// https URL, the iss of JWT-SVIDs; default: public.url, where that is written in this file
 	Issuer string `yaml:"issuer"`
 	// how long consumers may keep the keys, 1s to 24h; a new key is published for twice as long before it signs
@@ -48,6 +48,22 @@ func (o *OIDC) validate(f *faults) {
 		if err := identity.CheckIssuer(o.Issuer); err != nil {
 			f.add("oidc.issuer: %v", strings.TrimPrefix(err.Error(), identity.ErrInvalid.Error()+": "))
 		}
+	}
+}
+
+// maxJWTIssuer is short enough for the members to compare their values in full.
+const maxJWTIssuer = 255
+
+// validateJWTIssuer also refuses the oidc.issuer that comes from public.url, because replacing that one silently would
+// cut off the services that use discovery.
+func (c *Server) validateJWTIssuer(f *faults) {
+	switch issuer := c.JWTIssuer; {
+	case issuer == "":
+	case len(issuer) > maxJWTIssuer || identity.Printable(issuer) != strings.TrimSpace(issuer):
+		f.add("jwt_issuer must be printable text of at most %d bytes, without a space at either end", maxJWTIssuer)
+	case c.OIDC.Issuer != "":
+		f.add("jwt_issuer cannot be combined with oidc.issuer, whose default is public.url. Remove jwt_issuer, or " +
+			"turn off OIDC discovery with \"oidc: {off: true}\"")
 	}
 }
 

@@ -41,6 +41,9 @@ type Server struct {
 	// lifetime of X.509-SVIDs whose entry names none, 5s to 24h. If you raise it, also set max_staleness
 	X509TTL time.Duration `yaml:"x509_ttl"`
 	JWTTTL  time.Duration `yaml:"jwt_ttl"` // lifetime of JWT-SVIDs whose entry names none, 5s to 24h
+	// the iss of JWT-SVIDs, if it cannot be oidc.issuer: any text of up to 255 bytes, for which no OIDC discovery is
+	// served. It must be the same on every member
+	JWTIssuer string `yaml:"jwt_issuer"`
 	// give a workload's X.509-SVID without a common name a subject with the hash of its SPIFFE ID, for programs that
 	// reject an empty subject. It should be the same on every member
 	X509HashedSubject bool `yaml:"x509_hashed_subject"`
@@ -379,6 +382,7 @@ func (c *Server) check() *faults {
 	c.TPM.validate(&f)
 	c.Public.validate(&f)
 	c.OIDC.validate(&f)
+	c.validateJWTIssuer(&f)
 	c.VaultAPI.validate(&f)
 	c.ACMEServer.validate(&f)
 	f.ttl("federation.refresh_hint", c.Federation.RefreshHint, time.Second, 24*time.Hour)

@@ -42,6 +42,7 @@ var sharedSettings = []sharedSetting{
 	{"tpm", checks.Warning, "A member without this setting cannot attest machines by TPM"},
 	{"drafts.wit", checks.Warning, "A member without this setting issues no WIT-SVIDs"},
 	{"oidc.issuer", checks.Notice, "OIDC consumers reject JWT-SVIDs that have a different issuer"},
+	{"jwt_issuer", checks.Warning, "Whether a service accepts a JWT-SVID depends on which member signs it"},
 	{"public", checks.Notice, "Federated trust domains cannot fetch the bundle from a member without this setting"},
 	{"acme_server", checks.Notice, "ACME clients cannot renew at a member without this setting"},
 	{"vault_api", checks.Notice, "Vault clients cannot use a member without this setting"},

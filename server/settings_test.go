@@ -26,6 +26,7 @@ func TestExamineSettings(t *testing.T) {
 		"other machine roots":  {roots, settings{machineRootsSetting: "two"}, []string{"warning member b"}},
 		"other Vault logins":   {logins, settings{"vault_api": "set"}, []string{"warning member b"}},
 		"logins, and no port":  {logins, settings{}, []string{"notice member b"}},
+		"an issuer on one":     {settings{"jwt_issuer": "spire"}, settings{}, []string{"warning member b"}},
 		"unknown roots":        {roots, settings{}, nil},
 		"another lifetime":     {settings{"x509_ttl": "1h"}, settings{"x509_ttl": "12h"}, []string{"warning member b"}},
 		"the same lifetime":    {settings{"jwt_ttl": "5m"}, settings{"jwt_ttl": "5m"}, nil},

@@ -283,7 +283,10 @@ func examineTPMAgents(x *checks.Report, keysFile string, agents func(string, int
 // sharedSettings returns what the check "settings" compares between members. Paths and addresses may differ, so of most
 // settings it only says that they are set.
 func sharedSettings(c *config.Server) map[string]string {
-	all := map[string]string{"oidc.issuer": rpc.ShortText(c.OIDC.Issuer), "ca.upstream": upstreamKind(c.CA.Upstream)}
+	all := map[string]string{
+		"oidc.issuer": rpc.ShortText(c.OIDC.Issuer), "jwt_issuer": c.JWTIssuer,
+		"ca.upstream": upstreamKind(c.CA.Upstream),
+	}
 	for name, set := range map[string]bool{
 		"ca.key": c.CA.Key != "", "ca.name_constraint": c.CA.NameConstraint, "audit.syslog": c.Audit.Syslog != nil,
 		"x509pop": c.X509Pop.CAFile != "", "tpm": c.TPM != config.TPM{}, "drafts.wit": c.Drafts.WIT,

@@ -139,11 +139,12 @@ func TestMemberReportsItsSharedSettings(t *testing.T) {
 	if got := sharedSettings(c); got == nil || len(got) > 0 {
 		t.Errorf("the defaults give %#v, want an empty map", got)
 	}
-	c.Drafts.WIT, c.CA.Rotation = true, config.RotationManual
+	c.Drafts.WIT, c.CA.Rotation, c.JWTIssuer = true, config.RotationManual, "spire"
 	m, _, _ := startMember(t, c)
 	info, err := peers.ParseMemberInfo(m.info())
 	want := map[string]string{
 		"drafts.wit": "set", "ca.rotation": "manual", "x509_ttl": "1h", "jwt_ttl": "5m", "ca.ttl": "365d",
+		"jwt_issuer": "spire",
 	}
 	if err != nil || !maps.Equal(info.Settings, want) {
 		t.Errorf("settings = %v, %v, want %v", info.Settings, err, want)

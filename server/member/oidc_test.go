@@ -8,12 +8,15 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/spiffe/go-spiffe/v2/svid/jwtsvid"
+
 	"countersign.io/countersign/ca/federation"
 	"countersign.io/countersign/identity"
 )
 
 // With an issuer, OIDC discovery is served under the issuer's path and rotations wait for cached keys to expire.
-// Without one, neither happens.
+// With only jwt_issuer, neither happens.
 func TestOIDCIsServed(t *testing.T) {
 	t.Parallel()
 	// It is the documents that are looked at, not the certificate, which is an SVID here.
@@ -61,10 +64,15 @@ func TestOIDCIsServed(t *testing.T) {
 	if code := get(with, federation.KeysPath, &keys); code != http.StatusNotFound {
 		t.Errorf("without the issuer's path: %d", code)
 	}
-	without := start("")
+	without := start("jwt_issuer: spire")
 	for _, path := range []string{federation.DiscoveryPath, federation.KeysPath} {
 		if code := get(without, path, &keys); code != http.StatusNotFound {
-			t.Errorf("%s without an issuer: %d", path, code)
+			t.Errorf("%s without oidc.issuer: %d", path, code)
+		}
+	}
+	for m, want := range map[*member]string{with: "https://id.with.test/a", without: "spire"} {
+		if got := issuerClaim(t, m); got != want {
+			t.Errorf("iss = %v, want %s", got, want)
 		}
 	}
 	mounted := &member{c: testConfig(t)}
@@ -82,4 +90,23 @@ func TestOIDCIsServed(t *testing.T) {
 			t.Errorf("%s with issuer %q waits for %v", c.kind, c.m.c.OIDC.Issuer, got)
 		}
 	}
+}
+
+// issuerClaim returns the iss of a JWT-SVID that the member signs.
+func issuerClaim(t *testing.T, m *member) any {
+	t.Helper()
+	audience := []string{"api"}
+	prepared, err := m.ca.PrepareJWT(spiffeid.RequireFromPath(m.td, "/web"), audience, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	token, err := prepared.Issue()
+	if err != nil {
+		t.Fatal(err)
+	}
+	svid, err := jwtsvid.ParseInsecure(token.Token, audience)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return svid.Claims["iss"]
 }

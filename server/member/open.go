@@ -1,6 +1,7 @@
 package member
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -58,7 +59,8 @@ func (m *member) open(ctx context.Context) error {
 	}
 	m.closers = append(m.closers, m.store)
 	if m.ca, err = ca.New(ca.Config{
-		TrustDomain: m.td, MemberName: c.Name, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, JWTIssuer: c.OIDC.Issuer,
+		TrustDomain: m.td, MemberName: c.Name, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL,
+		JWTIssuer:     cmp.Or(c.OIDC.Issuer, c.JWTIssuer),
 		BasisAudience: m.c.VaultAPI.AudienceIn(m.td.Name()),
 		MemberKey:     m.data.MemberKey.Private, NameConstraint: c.CA.NameConstraint, Now: m.hooks.now, Log: m.log,
 		CheckX509ID: m.store.CheckNoPowerInSPIRE, Mark: m.markSVID, Stamp: m.store.Stamp,

@@ -7,7 +7,7 @@ var shownWhole = []string{
 	"traces.headers_file",
 	// Members.
 	"name", "data_dir", "listen", "advertise", "admin_socket", "shared_addresses", "shared_file", "join_token_file",
-	"ca.jwt_algorithm", "ca.rotation", "ca.upstream.disk.cert_file", "ca.upstream.disk.key_file",
+	"jwt_issuer", "ca.jwt_algorithm", "ca.rotation", "ca.upstream.disk.cert_file", "ca.upstream.disk.key_file",
 	"ca.upstream.disk.roots_file", "ca.upstream.vault.ca_file", "ca.upstream.vault.namespace",
 	"ca.upstream.vault.token_file", "ca.upstream.vault.approle.mount", "ca.upstream.vault.approle.secret_id_file",
 	"ca.upstream.vault.kubernetes.mount", "ca.upstream.vault.kubernetes.role",

@@ -4,6 +4,7 @@ package cloud
 
 import (
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
@@ -34,8 +35,8 @@ func Parse(raw string) (Token, error) {
 	if err != nil || parsed.UnsafeClaimsWithoutVerification(&claims) != nil {
 		return Token{}, fmt.Errorf("%w: cannot parse the JWT-SVID. Expected a signed JWT", identity.ErrInvalid)
 	}
-	if claims.Issuer == "" {
-		return Token{}, fmt.Errorf("%w: the JWT-SVID has no issuer claim, so cloud providers cannot verify it. Set "+
+	if !strings.HasPrefix(claims.Issuer, "https://") {
+		return Token{}, fmt.Errorf("%w: the JWT-SVID has no https issuer, so cloud providers cannot verify it. Set "+
 			"oidc.issuer on every member (docs/previews/cloud-logins.md)", identity.ErrPrecondition)
 	}
 	return Token{raw, claims.Subject, parsed.Headers[0].Algorithm, claims.Expiry.Time()}, nil

@@ -175,6 +175,8 @@ func TestTokensThatACloudWouldRefuse(t *testing.T) {
 	i := idptest.New(t)
 	_, err := Parse(i.Token(map[string]any{"iss": nil}))
 	wantError(t, err, identity.ErrPrecondition, "oidc.issuer")
+	_, err = Parse(i.Token(map[string]any{"iss": "spire"}))
+	wantError(t, err, identity.ErrPrecondition, "oidc.issuer")
 	_, err = Parse("a.b.c")
 	wantError(t, err, identity.ErrInvalid, "cannot parse the JWT-SVID")
 	wantError(t, tokenOf(t, i, "sub", shop).CheckAzure(), identity.ErrPrecondition, "ca.jwt_algorithm")
