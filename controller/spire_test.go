@@ -288,6 +288,27 @@ func TestStaticEntries(t *testing.T) {
 	w.has(pg)
 }
 
+func TestStaticEntriesWithBarePaths(t *testing.T) {
+	w := newSPIREWorld(t)
+	add := func(name, id, parent, selector string) {
+		w.add(kindStatic, name, fmt.Sprintf("spiffeID: '%s', parentID: '%s', selectors: ['%s']", id, parent, selector))
+	}
+	add("a-nodes", "/nodes", "/spire/server", "k8s_psat:cluster:Theirs")
+	add("b-web", "spiffe://example.org/web", "spiffe://example.org/nodes", "k8s:ns:shop")
+	add("c-twin", "/web", "/nodes", "k8s:ns:shop")
+	add("d-pg", "/pg", "/db", "unix:uid:70")
+	add("e-relative", "batch", "/db", "unix:uid:71")
+	add("f-dots", "/a/../b", "/db", "unix:uid:72")
+	add("g-host", "//other.org/b", "/db", "unix:uid:73")
+
+	said := w.has("/web k8s:ns:shop", "/pg agent:label:role:db unix:uid:70")
+	for _, want := range []string{"the older resource b-web", `"batch" is not a SPIFFE ID`} {
+		if !strings.Contains(said, want) {
+			t.Errorf("the events lack %q:\n%s", want, said)
+		}
+	}
+}
+
 func TestSPIREFederations(t *testing.T) {
 	w := newSPIREWorld(t)
 	spec := func(domain string) string {

@@ -38,6 +38,7 @@ func (r *spireResources) readStaticEntries(ctx context.Context,
 	for _, o := range all {
 		s := &staticEntry{object: o, owner: kindStatic.owner(r.cfg.Cluster, o.GetName())}
 		s.fault = readSpec(o, &s.staticEntrySpec)
+		s.SPIFFEID, s.ParentID = r.wholeID(s.SPIFFEID), r.wholeID(s.ParentID)
 		key := fmt.Sprintf("%q %q %q", s.SPIFFEID, s.ParentID, slices.Sorted(slices.Values(s.Selectors)))
 		if older := first[key]; older != "" {
 			r.sayOutcome(o, "", cmp.Or(s.fault, fmt.Errorf("the older resource %s has the same spiffeID, parentID "+
@@ -50,6 +51,14 @@ func (r *spireResources) readStaticEntries(ctx context.Context,
 		out, first[key] = append(out, s), o.GetName()
 	}
 	return out, nil
+}
+
+// wholeID adds the trust domain to a bare path, as SPIRE's controller manager does.
+func (r *spireResources) wholeID(id string) string {
+	if strings.HasPrefix(id, "/") {
+		return r.cfg.TrustDomain.IDString() + id
+	}
+	return id
 }
 
 // putStaticEntries translates all ClusterStaticEntries together, because one may be the parent of another.
