@@ -146,9 +146,9 @@ func Agent(path string) (*Report, error) {
 	return r, nil
 }
 
-// refuseSPIRE recognises SPIRE's sections, in HCL or JSON. The loader would report them as faulty YAML.
+// refuseSPIRE recognises SPIRE's sections, in HCL, JSON or YAML. The loader would only report faults.
 func refuseSPIRE(path string) error {
-	section := regexp.MustCompile(`(?m)^[ \t]*(server|agent|plugins)[ \t]*=?\s*\{|"plugin_data"\s*:`)
+	section := regexp.MustCompile(`(?m)^[ \t]*(server|agent|plugins)[ \t]*=?\s*\{|"plugin_data"\s*:|^plugins:`)
 	raw, _ := input.ReadFile(path, 1<<20)
 	if text, _ := textfile.Decode(raw); !section.Match(text) {
 		return nil

@@ -17,19 +17,17 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/config/importer"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/parse/hclfile"
-	"countersign.io/countersign/internal/parse/textfile"
 	"countersign.io/countersign/internal/parse/typed"
 )
 
 // memberPort differs from SPIRE's, so that both can run on one machine.
 const memberPort = "8443"
 
-// Config translates a server.conf or agent.conf into a member's or an agent's file. The report names settings, and
-// quotes no value that could be a secret. The errors wrap identity.ErrInvalid.
+// Config translates a server.conf or agent.conf, in HCL, JSON or YAML, into a member's or an agent's file. The report
+// names settings, and quotes no value that could be a secret. The errors wrap identity.ErrInvalid.
 func Config(name string, data []byte, o Options) ([]byte, *importer.Report, error) {
 	c := &settings{Options: o, report: &importer.Report{}, out: map[string]any{}}
-	text, err := c.translate(data)
+	text, err := c.translate(name, data)
 	if err != nil {
 		return nil, nil, importer.Invalid("%s: %v", name, err)
 	}
@@ -42,14 +40,14 @@ type settings struct {
 	out    map[string]any
 
 	relative bool // a path is relative, and WorkDir is not set
+
+	brokers      importer.Section // the agent's Broker API, which is translated after the plugins
+	attestsPods  bool             // the agent has the workload attestor k8s
+	podsToBroker bool             // that attestor lets every broker name every pod of the node
 }
 
-func (c *settings) translate(data []byte) ([]byte, error) {
-	data, err := textfile.Decode(data)
-	if err != nil {
-		return nil, err
-	}
-	block, err := hclfile.Parse(data)
+func (c *settings) translate(name string, data []byte) ([]byte, error) {
+	block, err := readConfig(name, data)
 	if err != nil {
 		return nil, err
 	}
@@ -65,12 +63,15 @@ func (c *settings) translate(data []byte) ([]byte, error) {
 		kind, main, plugin = "server", c.server, c.serverPlugin
 	}
 	s := top.Section(kind)
-	c.common(s)
-	main(s)
+	experimental := s.Section("experimental")
+	c.common(s, experimental)
+	main(s, experimental)
+	c.rest(experimental)
 	c.rest(s)
 	for _, plugins := range top.Sections("plugins") {
 		c.plugins(plugins, plugin)
 	}
+	c.broker(c.brokers)
 	c.monitoring(top)
 	c.rest(top)
 	if err := top.Err(); err != nil {
@@ -138,7 +139,17 @@ func (c *settings) unneeded(s importer.Section, why string, keys ...string) {
 	s.Skip(keys...)
 }
 
-func (c *settings) common(s importer.Section) {
+// off accepts those of the keys that are false, which is how Countersign behaves, and reports those that are true.
+// A key that is not known needs rest instead, because its false may be a restriction.
+func (c *settings) off(s importer.Section, keys ...string) {
+	for _, key := range keys {
+		if s.Bool(key) {
+			c.report.Leave(s.Name(key), "Countersign has no equivalent setting, and behaves as if it were false")
+		}
+	}
+}
+
+func (c *settings) common(s, experimental importer.Section) {
 	name := s.Text("trust_domain")
 	if name == "" {
 		s.Fail("trust_domain", "the setting is missing")
@@ -148,8 +159,13 @@ func (c *settings) common(s importer.Section) {
 	c.set("trust_domain", name)
 	c.set("log.level", strings.ToLower(s.Text("log_level")))
 	c.set("log.format", strings.ToLower(s.Text("log_format")))
-	c.unneeded(s, "logs go to standard error", "log_file", "log_source_location")
+	c.unneeded(s, "logs go to standard error", "log_file", "log_file_rotation")
+	c.unneeded(s, "the fields of log records cannot be configured", "log_source_location", "log_selectors")
 	c.unneeded(s, "not kept, because Countersign needs its own data directory", "data_dir")
+
+	c.set("drafts.wit", experimental.Bool("enable_wit_svids"))
+	c.off(experimental, "require_pq_kem")
+	experimental.Skip("enable_yaml_config")
 }
 
 func (c *settings) monitoring(top importer.Section) {
@@ -157,6 +173,7 @@ func (c *settings) monitoring(top importer.Section) {
 		host := strings.Replace(cmp.Or(h.Text("bind_address"), "localhost"), "localhost", "127.0.0.1", 1)
 		c.set("health", hostPort(host, cmp.Or(h.Text("bind_port"), "80")))
 		c.unneeded(h, "the paths are /live and /ready", "live_path", "ready_path")
+		c.unneeded(h, "the interval cannot be configured", "check_interval")
 		c.rest(h)
 	}
 	for _, t := range top.Sections("telemetry") {
@@ -218,13 +235,13 @@ func (c *settings) lifetime(s importer.Section, key, ours string, limit time.Dur
 	c.set(ours, typed.Format(min(d, limit)))
 }
 
-func (c *settings) server(s importer.Section) {
+func (c *settings) server(s, experimental importer.Section) {
 	c.set("listen", hostPort(cmp.Or(s.Text("bind_address"), "0.0.0.0"), memberPort))
-	experimental := s.Section("experimental")
 	c.unneeded(s, "members listen on port "+memberPort+", so that SPIRE can keep its own", "bind_port")
 	c.unneeded(s, "not kept, because the admin API differs from SPIRE's", "socket_path")
 	c.unneeded(experimental, "not kept, because the admin API differs from SPIRE's", "named_pipe_name")
-	c.unneeded(s, "the audit log is always on (docs/admin/audit.md)", "audit_log_enabled")
+	c.unneeded(s, "the audit log is always on (docs/admin/audit.md)", "audit_log_enabled",
+		"audit_log_exclude_agent_sync")
 	c.unneeded(s, "not kept, because Countersign's ca.ttl is the lifetime of the root, which signs short-lived "+
 		"intermediates (docs/operate/rotation.md)",
 		"ca_ttl")
@@ -237,17 +254,7 @@ func (c *settings) server(s importer.Section) {
 		"need one. The subject differs from SPIRE's (docs/consumers/overview.md#common-names-and-ip-addresses)")
 	c.jwt(s)
 	c.rateLimits(s.Section("ratelimit"))
-	caKey := s.Text("ca_key_type")
-	if caKey == "ec-p384" {
-		c.set("ca.algorithm", caKey)
-	} else if caKey != "" && caKey != "ec-p256" {
-		c.report.Note(s.Name("ca_key_type"), "the CA certificates that members create have P-256 keys")
-	}
-	if jwtKey := cmp.Or(s.Text("jwt_key_type"), caKey); strings.HasPrefix(jwtKey, "rsa") {
-		c.set("ca.jwt_algorithm", "RS256")
-	} else if jwtKey == "ec-p384" {
-		c.set("ca.jwt_algorithm", "ES384")
-	}
+	c.authorityKeys(s)
 	var admins []map[string]string
 	for _, id := range s.Texts("admin_ids") {
 		admins = append(admins, map[string]string{"id": id, "role": string(c.AdminRole)})
@@ -259,17 +266,23 @@ func (c *settings) server(s importer.Section) {
 		c.report.Note(s.Name("admin_ids"), powerNote)
 	}
 	c.federation(s.Section("federation"))
-	c.rest(experimental)
+
+	c.unneeded(experimental, "members have no cache of a database", "cache_reload_interval", "event_timeout",
+		"events_based_cache", "full_cache_reload_interval", "prune_events_older_than", "sql_transaction_timeout")
+	c.unneeded(experimental, "Countersign assigns its own agent IDs", "agent_spiffe_id_as_selector",
+		"allow_nonconforming_agent_ids")
+	c.unneeded(experimental, "not kept, because WIT-SVIDs have the lifetime and the signing key of JWT-SVIDs",
+		"default_wit_svid_ttl", "wit_key_type")
 }
 
 func (c *settings) jwt(s importer.Section) {
-	// An issuer that members reject stays in the result, so that they do not start with another "iss" unnoticed.
-	issuer := s.Text("jwt_issuer")
-	c.set("oidc.issuer", issuer)
-	if issuer != "" && identity.CheckIssuer(issuer) != nil {
-		c.report.Note(s.Name("jwt_issuer"), "the JWT issuer must be an https URL without a final slash, so the claim "+
-			"\"iss\" will change. Make the services that check it accept both values, and set oidc.issuer to "+
-			"the new one")
+	if issuer := s.Text("jwt_issuer"); issuer == "" || identity.CheckIssuer(issuer) == nil {
+		c.set("oidc.issuer", issuer)
+	} else {
+		c.set("jwt_issuer", issuer)
+		c.set("oidc.off", true)
+		c.report.Note(s.Name("jwt_issuer"), "kept, but members serve no OIDC discovery and no /keys, because the "+
+			"issuer is not an https URL that oidc.issuer accepts (docs/reference/spire.md#the-jwt-issuer)")
 	}
 
 	const disable, always = "disable_jwt_svids", "members always issue JWT-SVIDs"
@@ -363,15 +376,21 @@ func federationArguments(name string, partner importer.Section) string {
 
 var plainWord = regexp.MustCompile(`^\w[\w.:/-]*$`)
 
-func (c *settings) agent(s importer.Section) {
+func (c *settings) agent(s, experimental importer.Section) {
 	c.setPath("socket", cmp.Or(s.Text("socket_path"), "/tmp/spire-agent/public/api.sock"))
 	c.report.Note(s.Name("socket_path"), "kept, so that applications need no change. Stop SPIRE's agent before you "+
 		"start Countersign's")
-	c.set("sds_without_header", true)
-	c.report.Note("sds_without_header", "enabled, so that Envoy connects as it did to SPIRE. Remove the setting if "+
-		"you do not run Envoy (docs/reference/threat-model.md)")
+	if s.Bool("disable_sds_api") {
+		c.report.Leave(s.Name("disable_sds_api"), "the agent always serves SDS to callers that send the Workload "+
+			"API's header")
+	} else {
+		c.set("sds_without_header", true)
+		c.report.Note("sds_without_header", "enabled, so that Envoy connects as it did to SPIRE. Remove the setting "+
+			"if you do not run Envoy (docs/reference/threat-model.md)")
+	}
 	c.sds(s.Section("sds"))
-	c.set("key_type", s.Text("workload_x509_svid_key_type"))
+	c.off(s, "disable_workload_api", "allow_pidfd_uid_gid_mismatch")
+	c.workloadKeys(s)
 	if host := s.Text("server_address"); host != "" {
 		c.set("servers", []string{hostPort(host, memberPort)})
 		c.report.Note(s.Name("server_address"), "kept in servers, with port "+memberPort+". Change it if the "+
@@ -380,11 +399,16 @@ func (c *settings) agent(s importer.Section) {
 	s.Skip("server_port")
 	c.set("bundle_file", "/etc/countersign/bundle.pem")
 	c.unneeded(s, "not kept, because the agent must verify Countersign's members, not SPIRE", "trust_bundle_path",
-		"trust_bundle_url", "trust_bundle_format", "trust_bundle_unix_socket", "insecure_bootstrap")
+		"trust_bundle_url", "trust_bundle_format", "trust_bundle_unix_socket", "trust_bundle_spiffe_workload_api",
+		"insecure_bootstrap")
 	c.unneeded(s, "not kept, because the agent retries by itself, and reads bundle_file again at each first contact",
 		"rebootstrap_mode", "rebootstrap_delay", "retry_bootstrap")
 	c.unneeded(s, "SPIRE's join tokens do not work with Countersign", "join_token", "join_token_file")
-	c.rest(s.Section("experimental"))
+
+	c.brokers = experimental.Section("broker")
+	c.off(experimental, "use_xds")
+	c.unneeded(experimental, "members push changes to the agent, which needs no tuning", "sync_interval",
+		"sync_retry_backoff", "rpc_timeout", "max_bundle_workers", "use_sync_authorized_entries")
 }
 
 // sds translates the names of Envoy's secrets. Ours are SPIRE's defaults, and cannot be changed. The exception is the

@@ -65,6 +65,10 @@ func TestServerConfig(t *testing.T) {
 	if text, _ = translated(t, []byte(restricted), Options{}); strings.Contains(string(text), "x509pop") {
 		t.Errorf("it admits machines that SPIRE refused:\n%s", text)
 	}
+	open := strings.Replace(restricted, "verify_client_ip = true", "verify_client_ip = false", 1)
+	if text, _ = translated(t, []byte(open), Options{}); !strings.Contains(string(text), "x509pop") {
+		t.Errorf("with verify_client_ip off, it gives\n%s\nwant x509pop", text)
+	}
 }
 
 func TestKubeClusterConfig(t *testing.T) {
@@ -107,6 +111,7 @@ const (
 	chartAgent = `{"agent": {"trust_domain": "example.org", "server_address": "spire", "log_level": "info",
 		"rebootstrap_mode": "always", "rebootstrap_delay": "10m", "retry_bootstrap": true},
 	"plugins": {"KeyManager": [{"memory": {"plugin_data": null}}],
+		"WorkloadAttestor": [{"k8s": {"plugin_data": {"enable_namespace_labels": false}}}],
 		"NodeAttestor": [{"k8s_psat": {"plugin_data": {"cluster": "east"}}}]}}`
 )
 
@@ -121,7 +126,7 @@ func TestTheChartsDefaultsAreOnlyNotes(t *testing.T) {
 		{chartServer, `{"here":`, `{"there": {}}, {"here":`, "", "plugins.bundlepublisher.k8s_configmap: "},
 		{chartServer, `"spire"}`, `"spire", "webhook_label": "a"}`, "", "webhook_label: Countersign keeps no caBundle"},
 		{chartServer, `"spire"}`, `"spire", "api_service_label": "a"}`, "", "_label: Countersign keeps no caBundle"},
-		{chartServer, "https://oidc.example.org", "spire", "must be an https URL", "edit before use: "},
+		{chartServer, "https://oidc.example.org", "spire", "not an https URL", ""},
 	} {
 		_, report, err := Config("f", []byte(strings.Replace(c.file, c.old, c.changed, 1)), Options{})
 		if err != nil {
@@ -236,6 +241,7 @@ func TestConfigRefusesBadInput(t *testing.T) {
 func FuzzConfig(f *testing.F) {
 	f.Add(sample(f, "server.conf"))
 	f.Add(sample(f, "agent.conf"))
+	f.Add([]byte("server:\n  trust_domain: a\nplugins:\n  KeyManager: {memory: {}}\n"))
 	f.Add([]byte(`{"agent": {"trust_domain": "a"}, "plugins": {"NodeAttestor": [{"aws_iid": {"plugin_data": {}}}]}}`))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		text, report, err := Config("f", data, Options{})

@@ -67,6 +67,9 @@ func Entries(name string, data []byte, o Options) ([]*identity.Entry, *importer.
 		t.rivals = t.parents.rivalsByHint(live)
 	}
 	for _, e := range live {
+		for _, name := range e.ignored {
+			t.report.Note(e.name(), fmt.Sprintf("the unknown field %.80q is ignored, because it is zero or empty", name))
+		}
 		switch {
 		case e.fault != "":
 			t.report.Leave(e.name(), "%s", e.fault)
@@ -205,7 +208,7 @@ func (t *translation) add(e *entry) error {
 }
 
 const powerNote = "during a migration, Countersign issues no X.509-SVID for an ID that has privileges in SPIRE " +
-	"(docs/migrate/from-spire.md)"
+	"(docs/reference/spire.md#ids-that-are-refused)"
 
 // fields translates everything except the parent.
 func (t *translation) fields(e *entry) (ours identity.Entry, notes []string, err error) {
@@ -266,6 +269,9 @@ func (t *translation) fields(e *entry) (ours identity.Entry, notes []string, err
 		return time.Duration(seconds) * time.Second
 	}
 	ours.X509TTL, ours.JWTTTL = lifetime(e.X509TTL, identity.MaxX509TTL), lifetime(e.JWTTTL, identity.MaxJWTTL)
+	if e.WITTTL != 0 {
+		notes = append(notes, "wit_svid_ttl is not kept, because WIT-SVIDs last as long as the entry's JWT-SVIDs")
+	}
 	for _, name := range e.DNSNames {
 		name = strings.ToLower(name)
 		if err := identity.ParseDNSName(name); err != nil { // which also keeps it from becoming a template

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -22,9 +23,10 @@ type entry struct {
 	ID            string     `json:"id"`
 	SPIFFEID      id         `json:"spiffe_id"`
 	Parent        id         `json:"parent_id"`
-	Selectors     []selector `json:"selectors"`
+	Selectors     []selector `json:"-"` // see readEntry
 	X509TTL       number     `json:"x509_svid_ttl"`
 	JWTTTL        number     `json:"jwt_svid_ttl"`
+	WITTTL        number     `json:"wit_svid_ttl"`
 	DNSNames      []string   `json:"dns_names"`
 	Hint          string     `json:"hint"`
 	FederatesWith []string   `json:"federates_with"`
@@ -35,8 +37,9 @@ type entry struct {
 	CreatedAt     number     `json:"created_at"`
 	Revision      number     `json:"revision_number"`
 	Attributes    struct {
-		NoPrefetch bool `json:"disable_x509_svid_prefetch"`
-		JTI        bool `json:"jwt_svid_include_jti"`
+		NoPrefetch bool           `json:"disable_x509_svid_prefetch"`
+		JTI        bool           `json:"jwt_svid_include_jti"`
+		Unknown    map[string]any `json:",embed"`
 	} `json:"additional_attributes"`
 
 	// The names that entry create -data and old releases use.
@@ -44,8 +47,9 @@ type entry struct {
 	Expiry  number `json:"entryExpiry"`
 	TTL     number `json:"ttl"`
 
-	position int    // in the file, from 1
-	fault    string // why the entry could not be read in full
+	position int      // in the file, from 1
+	fault    string   // why the entry could not be read in full
+	ignored  []string // the unknown fields, which are all unset
 }
 
 type selector struct {
@@ -169,10 +173,24 @@ func readExport(data []byte) ([]*entry, error) {
 }
 
 func readEntry(raw []byte, position int) *entry {
-	e := &entry{position: position}
-	d := json.NewDecoder(bytes.NewReader(raw))
-	d.DisallowUnknownFields() // a field of a later release may restrict the entry
-	err := d.Decode(e)
+	var written struct {
+		entry
+		Selectors []struct {
+			selector
+			Unknown map[string]any `json:",embed"`
+		} `json:"selectors"`
+		Unknown map[string]any `json:",embed"`
+	}
+	err := json.Unmarshal(raw, &written)
+	e := &written.entry
+	e.position = position
+
+	err = cmp.Or(err, e.ignore(written.Unknown), e.ignore(e.Attributes.Unknown))
+	for _, s := range written.Selectors {
+		e.Selectors = append(e.Selectors, s.selector)
+		err = cmp.Or(err, e.ignore(s.Unknown))
+	}
+
 	if wrong, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
 		e.fault = fmt.Sprintf("%s cannot be of the type %s", cmp.Or(wrong.Field, "an entry"), wrong.Value)
 	} else if err != nil {
@@ -184,4 +202,32 @@ func readEntry(raw []byte, position int) *entry {
 	}
 	e.ID, e.ExpiresAt, e.X509TTL = cmp.Or(e.ID, e.EntryID), cmp.Or(e.ExpiresAt, e.Expiry), cmp.Or(e.X509TTL, e.TTL)
 	return e
+}
+
+// ignore accepts the fields of a later SPIRE if nobody has set them. An export prints every field of SPIRE's protobuf
+// message, in which a zero value means the same as a missing field. Any other value may restrict the entry.
+func (e *entry) ignore(unknown map[string]any) error {
+	for _, name := range slices.Sorted(maps.Keys(unknown)) {
+		if !isUnset(unknown[name]) {
+			return fmt.Errorf("the unknown field %.80q is set, and may restrict the entry. If it does not, remove it "+
+				"from the file", name)
+		}
+		e.ignored = append(e.ignored, name)
+	}
+	return nil
+}
+
+func isUnset(value any) bool {
+	switch value := value.(type) {
+	case []any:
+		return len(value) == 0
+	case map[string]any:
+		for _, field := range value {
+			if !isUnset(field) {
+				return false
+			}
+		}
+		return true
+	}
+	return slices.Contains([]any{nil, false, 0.0, "", "0"}, value) // a number with 64 bits has quotes
 }

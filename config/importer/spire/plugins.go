@@ -21,11 +21,12 @@ func (c *settings) serverPlugin(name string, data importer.Section) bool {
 		return true
 	}
 	switch name {
-	case "datastore.sql":
+	case "datastore.sql", "datastore.sql_v2":
 		c.report.Note(data.Path, "members replicate their own data, and need no database")
 	case "keymanager.disk", "keymanager.memory":
 		c.report.Note(data.Path, "members store their keys encrypted in their own data (docs/operate/sealing.md)")
-	case "keymanager.aws_kms", "keymanager.gcp_kms", "keymanager.azure_key_vault", "keymanager.hashicorp_vault":
+	case "keymanager.aws_kms", "keymanager.gcp_kms", "keymanager.azure_key_vault", "keymanager.hashicorp_vault",
+		"keymanager.kmip":
 		c.report.Leave(data.Path, "set seal.key or ca.key to a key in your KMS (docs/operate/sealing.md)")
 	case "nodeattestor.join_token":
 		c.report.Note(data.Path, "join tokens are always enabled. Create them with \"countersign token create\"")
@@ -56,6 +57,9 @@ func (c *settings) serverPlugin(name string, data importer.Section) bool {
 		c.bundleNotifier(data)
 	case "bundlepublisher.k8s_configmap":
 		c.bundlePublisher(data)
+	case "bundlepublisher.k8s_clustertrustbundle":
+		c.report.Leave(data.Path, "members in Kubernetes publish a ClusterTrustBundle of their own. Update the pods "+
+			"that mount SPIRE's (docs/identities/pods.md#the-bundle-as-configmap-and-clustertrustbundle)")
 	default:
 		return false
 	}
@@ -130,6 +134,7 @@ func (c *settings) kubeCluster(data importer.Section) {
 	c.unneeded(cluster, "not kept, so that a token meant for SPIRE cannot attest a Countersign agent", "audience")
 	c.unneeded(cluster, "there are no selectors for the labels of an agent's node or pod",
 		"allowed_node_label_keys", "allowed_pod_label_keys")
+	c.unneeded(cluster, "Countersign assigns its own agent IDs", "use_pod_uid_for_agent_id")
 	if unknown := append(data.Keys(), cluster.Keys()...); len(unknown) > 0 {
 		leave("Countersign does not support " + strings.Join(unknown, " and ") + ", so it could admit more agents " +
 			"than SPIRE")
@@ -147,13 +152,21 @@ func (c *settings) kubeCluster(data importer.Section) {
 func (c *settings) x509pop(data importer.Section) {
 	files := append(data.Texts("ca_bundle_path"), data.Texts("ca_bundle_paths")...)
 	c.unneeded(data, "Countersign assigns its own agent IDs. Select agents by agent:x509-cn", "agent_path_template")
-	switch mode := data.Text("mode"); {
+	c.unneeded(data, "Countersign has its own challenge", "hash_algorithm")
+	mode := data.Text("mode")
+	var unsupported []string
+	if data.Bool("verify_client_ip") {
+		unsupported = append(unsupported, "verify_client_ip")
+	}
+	unsupported = append(unsupported, data.Keys()...)
+
+	switch {
 	case mode != "" && mode != "external_pki":
 		c.report.Leave(data.Path, "only the mode external_pki is supported")
-	case len(data.Keys()) > 0:
+	case len(unsupported) > 0:
 		c.report.Leave(data.Path, "Countersign does not support %s, so it could admit more agents than SPIRE. If you "+
 			"accept that, set x509pop.ca_file",
-			strings.Join(data.Keys(), " and "))
+			strings.Join(unsupported, " and "))
 	case len(files) != 1:
 		c.report.Leave(data.Path, "put the CA certificates into one file, and set x509pop.ca_file to its path")
 	default:
@@ -239,6 +252,7 @@ func (c *settings) agentPlugin(name string, data importer.Section) bool {
 		c.report.Note(data.Path, "list the labels that entries use in workload.docker.labels")
 		c.unneeded(data, "the agent finds a caller's container by itself",
 			"docker_version", "use_new_container_locator", "verbose_container_locator_logs")
+		c.off(data, "use_rootless_podman")
 	case "workloadattestor.k8s":
 		c.set("workload.pod_containers", !data.Bool("disable_container_selectors"))
 		c.report.Note(data.Path, "each pod is attested by its own token, so it needs the Countersign CSI volume or a "+
@@ -246,7 +260,11 @@ func (c *settings) agentPlugin(name string, data importer.Section) bool {
 		c.unneeded(data, "the agent does not ask the kubelet", "skip_kubelet_verification", "kubelet_read_only_port",
 			"kubelet_secure_port", "kubelet_ca_path", "token_path", "certificate_path", "private_key_path",
 			"use_anonymous_authentication", "node_name", "node_name_env", "use_new_container_locator",
-			"verbose_container_locator_logs", "max_poll_attempts", "poll_retry_interval", "reload_interval")
+			"verbose_container_locator_logs", "max_poll_attempts", "poll_retry_interval", "reload_interval",
+			"exclude_completed_pods")
+		c.unneeded(data, "the selector k8s:ns-label is always available", "enable_namespace_labels")
+		c.off(data, "disable_kubelet_client")
+		c.podReferences(data.Section("experimental"))
 	default:
 		return false
 	}
