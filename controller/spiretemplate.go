@@ -112,7 +112,7 @@ func (t *spireTemplate) inspect(node parse.Node) error {
 	case *parse.FieldNode: // a third part is the key of a label or annotation
 		perPod, known := templateFields["."+strings.Join(n.Ident[:min(len(n.Ident), 2)], ".")]
 		if !known {
-			return fmt.Errorf("field %.80s is not supported in templates. docs/migrate/from-spire.md#resources lists "+
+			return fmt.Errorf("field %.80s is not supported in templates. docs/reference/spire.md#resources lists "+
 				"the supported fields", n)
 		}
 		t.perPod = t.perPod || perPod
