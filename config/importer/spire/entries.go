@@ -68,7 +68,8 @@ func Entries(name string, data []byte, o Options) ([]*identity.Entry, *importer.
 	}
 	for _, e := range live {
 		for _, name := range e.ignored {
-			t.report.Note(e.name(), fmt.Sprintf("the unknown field %.80q is ignored, because it is zero or empty", name))
+			t.report.Note(e.name(),
+				fmt.Sprintf("the unknown field %.80q is ignored, because it is zero or empty", name))
 		}
 		switch {
 		case e.fault != "":

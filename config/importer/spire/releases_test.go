@@ -30,7 +30,8 @@ func TestUnknownFieldsOfAnExport(t *testing.T) {
 				said, want = fmt.Sprint(report.Notes()), 1
 			}
 			if len(got) != want || len(report.LeftOut) != 1-want || !strings.Contains(said, `unknown field "later"`) {
-				t.Errorf("%s: %d entries and the report %q, want %d and the field's name", changed, len(got), said, want)
+				t.Errorf("%s: %d entries and the report %q, want %d and the field's name",
+					changed, len(got), said, want)
 			}
 		}
 	}
