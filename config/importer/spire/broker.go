@@ -52,7 +52,8 @@ func (c *settings) namesEveryWorkload(broker importer.Section) bool {
 	var types []string
 	for _, t := range listed(broker, "allowed_reference_types", "allowed_reference_types") {
 		t.Skip("allow_over_tcp")
-		if url := t.Text("type_url"); len(t.Keys()) == 0 { // an unknown setting may restrict the type
+		url := t.Text("type_url")
+		if len(t.Keys()) == 0 { // an unknown setting may restrict the type
 			types = append(types, url)
 		}
 	}

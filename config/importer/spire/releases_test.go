@@ -22,7 +22,7 @@ func TestUnknownFieldsOfAnExport(t *testing.T) {
 			changed := strings.Replace(web, before, `"later":`+value+","+before, 1)
 			got, report, err := Entries("f", export(alias, changed), Options{})
 			if err != nil {
-				t.Fatalf("%s: %v", changed, err)
+				t.Fatalf("importing %s failed with %v, want a report", changed, err)
 			}
 
 			said, want := fmt.Sprint(report.LeftOut), 0
