@@ -120,6 +120,33 @@ func TestLossEndsAFederation(t *testing.T) {
 	})
 }
 
+func TestExpiryEndsNoFederation(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		m := c.memoryMember("a")
+		partner := *agenttest.NewCA().Bundle()
+		partner.TrustDomain = spiffeid.RequireTrustDomainFromString("partner.org")
+		c.federated = []*identity.Bundle{&partner}
+		brief := entryNumber(1)
+		brief.federates, brief.ttl = []string{"partner.org"}, time.Minute
+		c.grant("web", webFor(time.Hour), brief)
+		a := run(t, c.config())
+		current(t, a.Agent, caller("web"))
+
+		failWeb(errNoAPIServer, m)
+		time.Sleep(3 * time.Minute)
+		if u := current(t, a.Agent, caller("web")); len(u.SVIDs) != 1 || len(u.Bundles) != 2 {
+			t.Errorf("the outage has left %d SVIDs and %d bundles, want 1 and 2", len(u.SVIDs), len(u.Bundles))
+		}
+
+		c.pushLoss(brief.entry)
+		synctest.Wait()
+		if n := len(current(t, a.Agent, caller("web")).Bundles); n != 1 {
+			t.Errorf("the workload has %d bundles after the loss of the entry, want 1", n)
+		}
+	})
+}
+
 func TestLossOfAChosenSVIDIsStrict(t *testing.T) {
 	hints := []string{"", "", "db", "db", "partner"}
 	for lost, strict := range []bool{true, false, true, false, false} {

@@ -219,14 +219,14 @@ func (c *Cache) Forget(key string, why error) {
 	}
 }
 
-// FederatesWith are the trust domains that an SVID which is held federates with.
+// FederatesWith are the trust domains that an SVID which is held, or has expired beside one, federates with.
 func (c *Cache) FederatesWith() map[spiffeid.TrustDomain]bool {
 	out := map[spiffeid.TrustDomain]bool{}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, w := range c.byKey {
-		for i := range w.svids {
-			for _, td := range w.svids[i].FederatesWith {
+		for _, s := range w.watchedSVIDs() {
+			for _, td := range s.FederatesWith {
 				out[td] = true
 			}
 		}

@@ -94,7 +94,8 @@ func (c *Cache) Current(w *Workload, s *Stream, t *trust.Bundles) (*identity.Upd
 	if s != nil && s.gone != nil {
 		return nil, s.gone
 	}
-	bundles := t.ServedTo(w.svids, c.cfg.Clock.Now())
+	// An SVID that has expired in an outage keeps its federations, because a missing bundle means that one has ended.
+	bundles := t.ServedTo(w.watchedSVIDs(), c.cfg.Clock.Now())
 	if w.update != nil && len(bundles) == len(w.update.Bundles) {
 		same := true
 		for td, b := range bundles {
