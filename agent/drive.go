@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/link"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/internal/task"
@@ -158,7 +159,7 @@ func (a *Agent) noteRefusal(err error) (denial error) {
 
 // DropAll enforces a ban: it stops serving every identity that this agent obtained.
 func (a *Agent) dropAll(err error) {
-	if n := a.cache.DropAll(a.noteRefusal(err)); n > 0 {
+	if n := a.cache.DropAll(errcode.Mark(a.noteRefusal(err), errcode.ErrDecided)); n > 0 {
 		a.log.Error("the CA cluster denies access to this agent, so the agent has stopped serving the SVIDs of all "+
 			"its workloads",
 			"workloads", n, "error", err)

@@ -15,6 +15,7 @@ import (
 
 	"countersign.io/countersign/agent/internal/agenttest"
 	"countersign.io/countersign/agent/internal/fault"
+	"countersign.io/countersign/api/errcode"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
@@ -402,7 +403,7 @@ func TestBannedAgentServesNothing(t *testing.T) {
 				c.refuse = fmt.Errorf("%w: agent is banned", identity.ErrDenied)
 			})
 			c.push(nil)
-			w.end(identity.ErrDenied)
+			w.end(errcode.ErrDecided)
 			if n := a.Status().Workloads; n != 0 {
 				t.Errorf("%d workloads are served", n)
 			}

@@ -167,8 +167,8 @@ func TestTokenExpiresForGood(t *testing.T) {
 		if err := currentErr(t, a.Agent, p.attest,
 			identity.ErrDenied); !strings.Contains(err.Error(), "it expired at") {
 			t.Errorf("%v", err)
-		} else if !errors.Is(err, errcode.ErrTokenTime) {
-			t.Errorf("got %v, want a denial that is marked as no decision", err)
+		} else if errors.Is(err, errcode.ErrDecided) {
+			t.Errorf("got %v, want a denial that is not marked as a decision", err)
 		}
 	})
 }
@@ -186,7 +186,7 @@ func TestDefiniteRefusals(t *testing.T) {
 		c.grant(p.token.Load().(string)) // nothing
 		err := <-w.done
 		w.done <- err
-		if !errors.Is(err, identity.ErrDenied) || errors.Is(err, errcode.ErrTokenTime) {
+		if !errors.Is(err, identity.ErrDenied) || !errors.Is(err, errcode.ErrDecided) {
 			t.Errorf("ended with %v", err)
 		}
 	})

@@ -319,14 +319,14 @@ func TestConformance28CodesAndReflection(t *testing.T) {
 	}
 }
 
-func TestDenialForATokensTimeKeepsItsMark(t *testing.T) {
+func TestDecidedDenialKeepsItsMark(t *testing.T) {
 	f := start(t)
-	f.source.set("late", errcode.Mark(identity.ErrDenied, errcode.ErrTokenTime))
+	f.source.set("decided", errcode.Mark(identity.ErrDenied, errcode.ErrDecided))
 	f.source.set("denied", identity.ErrDenied)
-	for name, want := range map[string]bool{"late": true, "denied": false} {
+	for name, want := range map[string]bool{"decided": true, "denied": false} {
 		_, err := f.x509(name).Recv()
 		wantCode(t, err, codes.PermissionDenied)
-		if got := errors.Is(api.FromStatus(err), errcode.ErrTokenTime); got != want {
+		if got := errors.Is(api.FromStatus(err), errcode.ErrDecided); got != want {
 			t.Errorf("%s: the denial has the mark: %t, want %t", name, got, want)
 		}
 	}

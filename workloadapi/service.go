@@ -303,8 +303,8 @@ func (s *Server) status(method string, err error) error {
 	if code == codes.Unavailable && errors.Is(err, errcode.ErrAgentStopping) {
 		return api.ToStatus(err) // adds the reason, by which a proxy tells this from an agent without a member
 	}
-	if errors.Is(err, errcode.ErrTokenTime) {
-		return api.ToStatus(err) // adds the reason, by which the command files tells this from a decision
+	if code == codes.PermissionDenied && errors.Is(err, errcode.ErrDecided) {
+		return api.ToStatus(err) // adds the reason, without which the command files empties nothing
 	}
 	return status.Error(code, err.Error())
 }

@@ -28,9 +28,9 @@ var (
 	ErrSideEffect = errors.New("nothing was changed, because the change would have a harmful side effect")
 	// ErrNoSecret tells a secret that does not exist from a version that is missing or has expired. All are not found.
 	ErrNoSecret = errors.New("the secret does not exist")
-	// ErrTokenTime marks the denial of a pod whose token has only expired, or is not valid yet. An outage of the
-	// kubelet or the API server causes that, so nobody has decided to take the pod's identity.
-	ErrTokenTime = errors.New("the pod's token has expired or is not valid yet")
+	// ErrDecided marks a denial of a workload's identity that a member has decided. A denial without the mark may be
+	// the result of an outage, in which a pod's token expires, for example. Agents of 0.11.0 never send the mark.
+	ErrDecided = errors.New("a member has decided that the workload has no identity")
 )
 
 // table gives each error its code, which must never change.
@@ -46,7 +46,7 @@ var table = []struct {
 	{ErrKubeUnreachable, "kube_unreachable"},
 	{ErrSideEffect, "side_effect"},
 	{ErrNoSecret, "no_secret"},
-	{ErrTokenTime, "token_time"},
+	{ErrDecided, "decided"},
 }
 
 // Of returns the code to send with an error, or "" if it has none.

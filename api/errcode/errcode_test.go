@@ -16,7 +16,7 @@ func TestCodeDecides(t *testing.T) {
 		"kube_overloaded":     ErrKubeOverloaded,
 		"side_effect":         ErrSideEffect,
 		"no_secret":           ErrNoSecret,
-		"token_time":          ErrTokenTime,
+		"decided":             ErrDecided,
 	} {
 		if got := Of(fmt.Errorf("calling: %w", want)); got != code {
 			t.Errorf("Of(%v) = %q, want %q", want, got, code)

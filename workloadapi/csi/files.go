@@ -151,7 +151,7 @@ func (k *keeper) write(ctx context.Context) {
 		k.mu.Lock()
 		u, denial := k.update, k.denial
 		k.mu.Unlock()
-		if k.v.Layout == files.SPIFFELayout && denial != nil && !errors.Is(denial, errcode.ErrTokenTime) {
+		if k.v.Layout == files.SPIFFELayout && errors.Is(denial, errcode.ErrDecided) {
 			_, err := k.dir.Redact()
 			return task.OnWake, err
 		}

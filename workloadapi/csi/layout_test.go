@@ -87,7 +87,7 @@ func TestDeliverySection2FilesAreOnNoDisk(t *testing.T) {
 }
 
 func TestDeliverySection23DecisionEmptiesAndOutageDoesNot(t *testing.T) {
-	lateToken := errcode.Mark(identity.ErrDenied, errcode.ErrTokenTime)
+	decision := errcode.Mark(identity.ErrDenied, errcode.ErrDecided)
 	for _, layout := range []string{"", files.SPIFFELayout} {
 		synctest.Test(t, func(t *testing.T) {
 			source, dir := newSource(), t.TempDir()
@@ -111,11 +111,11 @@ func TestDeliverySection23DecisionEmptiesAndOutageDoesNot(t *testing.T) {
 				{nil, false, false},
 				{identity.ErrUnavailable, false, false},
 				{identity.ErrUnavailable, true, false},
-				{lateToken, false, false},
-				{identity.ErrDenied, false, true},
+				{identity.ErrDenied, false, false}, // as when the pod's token has expired
+				{decision, false, true},
 				{identity.ErrUnavailable, false, true}, // an outage does not undo the decision
 				{nil, false, false},
-				{identity.ErrDenied, true, true},
+				{decision, true, true},
 			} {
 				synctest.Wait()
 				if step.restarts {

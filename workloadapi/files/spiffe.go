@@ -2,14 +2,18 @@ package files
 
 import (
 	"bytes"
+	"crypto/x509"
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"maps"
 	"os"
 	"path/filepath"
 	"slices"
+	"syscall"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
@@ -31,7 +35,8 @@ const (
 // credential bundle, which comes last, so that a program that waits for it also finds the trust bundles.
 //
 // A trust bundle that is in the directory but not in bundles becomes empty (section 2.3). Its name is read from the
-// disk, so a federation that has ended while this process was stopped counts too.
+// disk, so a federation that has ended while this process was stopped counts too. The agent also leaves out a bundle
+// whose roots have all expired, as in a long outage of the partner. That is no decision, so such a file is removed.
 func (d *Directory) CredentialFolder(svid *identity.X509SVID, bundles map[spiffeid.TrustDomain]*identity.Bundle,
 	mode fs.FileMode) ([]File, error) {
 	td := svid.ID.TrustDomain()
@@ -49,13 +54,21 @@ func (d *Directory) CredentialFolder(svid *identity.X509SVID, bundles map[spiffe
 		return nil, err
 	}
 	roots := map[string][][]byte{}
-	for _, name := range published {
-		roots[name] = nil
-	}
 	for td, b := range bundles {
 		// A federated trust domain that cannot have a file stays untrusted. An error would stop the renewals.
 		if name := td.Name() + trustBundleSuffix; IsName(name) && len(b.X509) > 0 {
 			roots[name] = b.X509
+		}
+	}
+
+	for _, name := range published {
+		if roots[name] != nil {
+			continue
+		}
+		if d.IsUnexpired(name) {
+			roots[name] = nil
+		} else if err := d.Withdraw(name); err != nil {
+			return nil, fmt.Errorf("removing the expired trust bundle %s: %w", name, err)
 		}
 	}
 
@@ -99,6 +112,31 @@ func (d *Directory) Redact() (changed bool, err error) {
 		return withdrawErr == nil, errors.Join(err, withdrawErr)
 	}
 	return changed, d.Prune()
+}
+
+// IsUnexpired reports whether a file of a credential folder has a valid leaf or a valid root, or is empty already. It
+// returns false if the file cannot be read.
+func (d *Directory) IsUnexpired(name string) bool {
+	var data []byte
+	defer func() { clear(data) }()
+	_ = d.ifPresent(func(root *os.Root) error { // data stays nil
+		in, err := root.OpenFile(name, os.O_RDONLY|syscall.O_NONBLOCK|syscall.O_NOCTTY, 0)
+		if err != nil {
+			return err
+		}
+		defer in.Close()
+		data, err = io.ReadAll(io.LimitReader(in, maxEdited))
+		return err
+	})
+
+	certs, _ := certfile.Parse(data)
+	if len(certs) == 0 {
+		return data != nil && len(data) == 0
+	}
+	if name == CredentialBundle {
+		certs = certs[:1]
+	}
+	return slices.ContainsFunc(certs, func(c *x509.Certificate) bool { return time.Now().Before(c.NotAfter) })
 }
 
 // published returns the sorted names that match pattern and link through ..data, as only a Directory's files do.

@@ -5,6 +5,9 @@ package files
 
 import (
 	"bytes"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/x509"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -14,10 +17,12 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/certfile"
 )
 
 const (
@@ -159,9 +164,39 @@ func TestDeliverySection23RetiredAnchorLeavesItsBundle(t *testing.T) {
 	wantBlocks(t, d, ownBundle, "CERTIFICATE new")
 }
 
+// withPartnerRoots returns a folder in which the partner has real roots, which have these times left.
+func withPartnerRoots(t *testing.T, left ...time.Duration) *Directory {
+	t.Helper()
+	public, key, err := ed25519.GenerateKey(nil)
+	must(t, err)
+	var anchors [][]byte
+	for _, lifetime := range left {
+		template := &x509.Certificate{NotAfter: time.Now().Add(lifetime)}
+		der, err := x509.CreateCertificate(rand.Reader, template, template, public, key)
+		must(t, err)
+		anchors = append(anchors, der)
+	}
+
+	d := &Directory{Path: t.TempDir()}
+	_, err = d.Sync([]File{{Name: partnerBundle, Data: certfile.PEM(anchors), Mode: 0o644}})
+	must(t, err)
+	return d
+}
+
+func TestDeliverySection23ExpiredBundleIsNoRedaction(t *testing.T) {
+	for _, restarts := range []bool{false, true} {
+		d := withPartnerRoots(t, -time.Hour)
+		if restarts {
+			d = &Directory{Path: d.Path}
+		}
+		deliver(t, d, "key", "leaf", roots{"example.org": "root", "partner.test": ""})
+		wantNames(t, d, credential, ownBundle)
+	}
+}
+
 func TestDeliverySection23EndedFederationIsEmptiedAndNotRemoved(t *testing.T) {
 	for _, restarts := range []bool{false, true} {
-		d := delivered(t)
+		d := withPartnerRoots(t, -time.Hour, time.Hour)
 		must(t, os.WriteFile(d.Path+"/mine.spiffe-trust-bundle.x509.pem", []byte("the user's"), 0o600))
 		for _, key := range []string{"second", "third"} {
 			if restarts {

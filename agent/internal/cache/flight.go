@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/agent/batching"
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
@@ -134,9 +135,13 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 	case !w.keepsIdentity(res.Err):
 		c.counters.Denied++
 		f.Err = fault.Denied(res.Err)
+		decided := !errors.Is(res.Err, identity.ErrWrongTime) // otherwise the next token may come any moment
+		if decided {
+			f.Err = errcode.Mark(f.Err, errcode.ErrDecided)
+		}
 		c.drop(w, f.Err)
 		c.recordEnd(key, res.Revision)
-		if !errors.Is(res.Err, identity.ErrWrongTime) { // the next token may come any moment
+		if decided {
 			c.refuse(key, res.Selectors, f.Err, now)
 		}
 	case len(w.svids) == 0:

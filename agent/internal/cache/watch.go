@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"countersign.io/countersign/api/errcode"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
@@ -167,7 +168,8 @@ func (c *Cache) PodsGone(handles []uint64) {
 	defer c.mu.Unlock()
 	for _, h := range handles {
 		if w := c.byHandle[h]; w != nil {
-			c.drop(w, fmt.Errorf("%w: the workload's pod is gone", identity.ErrDenied))
+			gone := fmt.Errorf("%w: the workload's pod is gone", identity.ErrDenied)
+			c.drop(w, errcode.Mark(gone, errcode.ErrDecided))
 		}
 	}
 }

@@ -40,12 +40,7 @@ func Denied(err error) error {
 	if errors.Is(err, identity.ErrDenied) {
 		return err
 	}
-
-	denial := fmt.Errorf("%w: %v", identity.ErrDenied, err)
-	if errors.Is(err, identity.ErrWrongTime) {
-		return errcode.Mark(denial, errcode.ErrTokenTime)
-	}
-	return denial
+	return fmt.Errorf("%w: %v", identity.ErrDenied, err)
 }
 
 // Unavailable wraps a failure that is not about the workload as the error that the workload receives.

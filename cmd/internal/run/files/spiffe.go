@@ -57,13 +57,20 @@ func rawOf(certs []*x509.Certificate) (raw [][]byte) {
 	return raw
 }
 
-// isWithdrawn reports whether a decision has taken the folder's identity. m and err are from feed.material.
+// isWithdrawn reports whether there is evidence that a decision has taken the folder's identity. m and err are from
+// feed.material.
 //
-// A long outage can end an identity too. The agent leaves an SVID that has expired out of an answer that has others,
-// and it denies a pod that has no SVID left and whose token has expired.
+// A long outage can end an identity too, so a denial counts only if the agent says that a member has decided it. An
+// answer with other SVIDs gives no reason for the missing one. It counts only while that SVID is valid, because the
+// agent also leaves out one that has expired.
 func (k *keeper) isWithdrawn(m material, err error) bool {
-	leftOutAtExpiry := m.answer != nil && !k.plan.endsAt.IsZero() && !time.Now().Before(k.plan.endsAt)
-	return errors.Is(err, errEnded) && !leftOutAtExpiry && !errors.Is(err, errcode.ErrTokenTime)
+	if !errors.Is(err, errEnded) {
+		return false
+	}
+	if m.answer == nil {
+		return errors.Is(err, errcode.ErrDecided)
+	}
+	return time.Now().Before(k.plan.endsAt) || k.dirs[0].IsUnexpired(files.CredentialBundle)
 }
 
 // redact empties the files, and has the program read them again.

@@ -10,6 +10,7 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -47,6 +48,11 @@ func (r *rig) wantFilled(when string, want ...string) {
 	if strings.Join(got, " ") != strings.Join(want, " ") {
 		r.t.Errorf("%s, %q have content (%v), want %q", when, got, updateErr, want)
 	}
+}
+
+// decideAgainst sends the denial that a member has decided.
+func (r *rig) decideAgainst() {
+	r.feed.OnX509ContextWatchError(api.ToStatus(errcode.Mark(identity.ErrDenied, errcode.ErrDecided)))
 }
 
 // dropWeb repeats the last answer without the identity "web".
@@ -104,9 +110,9 @@ func TestDeliverySection23DecisionEmptiesAndOutageDoesNot(t *testing.T) {
 
 	r.feed.OnX509ContextWatchError(status.Error(codes.Unavailable, "away"))
 	r.wantFilled("while the agent is away", all...)
-	r.feed.OnX509ContextWatchError(api.ToStatus(errcode.Mark(identity.ErrDenied, errcode.ErrTokenTime)))
-	r.wantFilled("while the pod's token is expired", all...)
-	r.feed.OnX509ContextWatchError(status.Error(codes.PermissionDenied, "no identity"))
+	r.feed.OnX509ContextWatchError(status.Error(codes.PermissionDenied, "the token has expired"))
+	r.wantFilled("after a denial without a reason, as from an agent of 0.11.0", all...)
+	r.decideAgainst()
 	r.wantFilled("after a denial")
 	r.feed.OnX509ContextWatchError(status.Error(codes.Unavailable, "away"))
 	r.wantFilled("in an outage after the denial")
@@ -115,12 +121,31 @@ func TestDeliverySection23DecisionEmptiesAndOutageDoesNot(t *testing.T) {
 	r.wantFilled("with a new SVID", all...)
 	r.dropWeb()
 	r.wantFilled("after the loss of one of two identities")
+}
 
-	r.issue(ecKey(), "partner.test")
-	r.feed.x509.SVIDs[1].Certificates[0].NotAfter = time.Now()
-	r.wantFilled("with an SVID that is expiring", all...)
-	r.dropWeb()
-	r.wantFilled("after the expiry of one of two SVIDs", all...)
+func TestDeliverySection23MissingSVIDIsADecisionOnlyWhileValid(t *testing.T) {
+	all := []string{files.CredentialBundle, ownBundle, partnerBundle}
+	for _, restarts := range []bool{false, true} {
+		for left, want := range map[time.Duration][]string{time.Hour: nil, -time.Second: all} {
+			r := folderRig(t, "layout: spiffe, hint: web")
+			r.issue(ecKey(), "partner.test")
+			web := r.feed.x509.SVIDs[1]
+			template := &x509.Certificate{NotAfter: time.Now().Add(left)}
+			der, err := x509.CreateCertificate(rand.Reader, template, template, web.PrivateKey.Public(), web.PrivateKey)
+			must(t, err)
+			leaf, err := x509.ParseCertificate(der)
+			must(t, err)
+			web.Certificates = append([]*x509.Certificate{leaf}, web.Certificates...) // the issuer stays valid
+			r.wantFilled("at first", all...)
+
+			if old := r.keepers[0]; restarts {
+				old.dirs[0].Unlock()
+				r.keepers[0] = newKeeper(old.folder, r.feed, old.log, old.interval)
+			}
+			r.dropWeb()
+			r.wantFilled(fmt.Sprintf("without an SVID that had %v left (restart: %t)", left, restarts), want...)
+		}
+	}
 }
 
 func TestDeliverySection23RedactionReloadsTheProgram(t *testing.T) {
@@ -131,7 +156,7 @@ func TestDeliverySection23RedactionReloadsTheProgram(t *testing.T) {
 	r.until("the first reload", func() bool { return r.read("log") != "" })
 	r.untilHealth(200, "ready")
 
-	r.feed.OnX509ContextWatchError(status.Error(codes.PermissionDenied, "no identity"))
+	r.decideAgainst()
 	r.until("a reload that finds the file empty", func() bool { return strings.HasSuffix(r.read("log"), "\n0\n") })
 	r.untilHealth(503, "does not have the requested identity")
 	r.issue(ecKey())
