@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"runtime"
 	"strings"
@@ -19,6 +20,9 @@ import (
 	"time"
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
+	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
@@ -244,12 +248,56 @@ func (p *csiPod) mounts() (n int) {
 	return n
 }
 
+// The files of the layout spiffe.
+const (
+	credentialBundle = "credential-bundle.private-key.x509.pem"
+	ownTrustBundle   = harness.TrustDomain + ".spiffe-trust-bundle.x509.pem"
+)
+
+// readAsNobody reads a file of the volume as a container that does not run as root, which has its own mount.
+func (p *csiPod) readAsNobody(name string) ([]byte, error) {
+	const container = `mount --bind "$0" /mnt; exec setpriv --reuid 65534 --regid 65534 --clear-groups cat "/mnt/$1"`
+	return exec.CommandContext(p.n.Ctx, "unshare", "--mount", "sh", "-ec", container, p.req.TargetPath, name).Output()
+}
+
+// checkCredentialFolder verifies the SVID of a volume with the layout spiffe, also if it has expired by now.
+func (p *csiPod) checkCredentialFolder() error {
+	credential, credentialErr := p.readAsNobody(credentialBundle)
+	roots, rootsErr := p.readAsNobody(ownTrustBundle)
+	svid, svidErr := x509svid.Parse(credential, credential)
+	bundle, bundleErr := x509bundle.Parse(spiffeid.RequireTrustDomainFromString(harness.TrustDomain), roots)
+	if err := errors.Join(credentialErr, rootsErr, svidErr, bundleErr); err != nil {
+		return err
+	}
+	_, _, err := x509svid.Verify(svid.Certificates, bundle, x509svid.WithTime(svid.Certificates[0].NotAfter))
+	return err
+}
+
+// wantRedactionWhileBlocked checks that a block empties the files of the layout spiffe, and that its end fills them.
+func (p *csiPod) wantRedactionWhileBlocked() {
+	p.n.T.Helper()
+	id := "spiffe://" + harness.TrustDomain + "/ns/shop/sa/" + p.ServiceAccount
+	p.n.MustAdmin("revocation", "create", "--id", id, "--block", "1h")
+	p.n.Eventually("the block empties the files", func() error {
+		for _, name := range []string{credentialBundle, ownTrustBundle} {
+			if data, err := p.readAsNobody(name); err != nil || len(data) > 0 {
+				return fmt.Errorf("%s has %d bytes (%v)", name, len(data), err)
+			}
+		}
+		return nil
+	})
+
+	p.n.MustAdmin("revocation", "create", "--id", id, "--block", "0")
+	p.n.Eventually("the end of the block fills them", p.checkCredentialFolder)
+}
+
 // TestCSI: two pods are identified by their volumes alone, the mounts are read-only, and the sockets survive a kill of
-// the agent.
+// the agent. A third pod has the layout spiffe.
 func TestCSI(t *testing.T) {
 	n := newCSINode(t)
 	web, db := n.pod("web", "files", "true", "jwtAudiences", "billing"), n.pod("db")
-	for _, p := range []*csiPod{web, db} {
+	job := n.pod("job", "layout", "spiffe")
+	for _, p := range []*csiPod{web, db, job} {
 		if err := p.publish(); err != nil {
 			t.Fatal(err)
 		}
@@ -302,6 +350,9 @@ func TestCSI(t *testing.T) {
 	}
 
 	n.agent.Process.Kill()
+	if err := job.checkCredentialFolder(); err != nil {
+		t.Errorf("without an agent: %v", err)
+	}
 	n.starting(func() error { return n.RestartAgent(n.Ctx, n.agent) })
 	web.wantID() // before the kubelet has called, in the same mounts, from what is on tmpfs
 	db.wantID()
@@ -309,7 +360,8 @@ func TestCSI(t *testing.T) {
 		t.Fatal(err)
 	}
 	renewed()
-	for _, p := range []*csiPod{web, db} {
+	job.wantRedactionWhileBlocked()
+	for _, p := range []*csiPod{web, db, job} {
 		for range 2 {
 			if err := p.unpublish(); err != nil {
 				t.Fatal(err)
