@@ -138,7 +138,8 @@ func TestDeliverySection23MissingSVIDIsADecisionOnlyWhileValid(t *testing.T) {
 			web.Certificates = append([]*x509.Certificate{leaf}, web.Certificates...) // the issuer stays valid
 			r.wantFilled("at first", all...)
 
-			if old := r.keepers[0]; restarts {
+			if restarts {
+				old := r.keepers[0]
 				old.dirs[0].Unlock()
 				r.keepers[0] = newKeeper(old.folder, r.feed, old.log, old.interval)
 			}
