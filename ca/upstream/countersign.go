@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/callmeta"
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
@@ -254,7 +255,7 @@ func (c *Countersign) syncAt(ctx context.Context, conn grpc.ClientConnInterface,
 	keys <-chan identity.Below, report func(*identity.Above)) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stream, err := downstreamv1.NewDownstreamClient(conn).Sync(ctx)
+	stream, err := downstreamv1.NewDownstreamClient(conn).Sync(callmeta.WithPostQuantum(ctx))
 	if err != nil {
 		return fromStatus(err)
 	}

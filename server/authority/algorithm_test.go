@@ -459,7 +459,7 @@ func TestPostQuantumKeyFromBelowIsHeldBackAndReported(t *testing.T) {
 	receive := func() (keys, findings int) {
 		f, err := r.srv.foreignKeys(below, msg)
 		r.State.Must(err)
-		r.srv.downstreams.setReport(below, clusterBelow{heldBack: lacksPostQuantumKey(f, msg)})
+		r.srv.downstreams.setReport(below, clusterBelow{heldBack: lacksPostQuantumKey(f, msg, r.Now)})
 		x := &checks.Report{Now: r.Now}
 		r.srv.examineHeldKeysBelow(x)
 		return len(f.JWT), len(x.Findings)
@@ -473,6 +473,10 @@ func TestPostQuantumKeyFromBelowIsHeldBackAndReported(t *testing.T) {
 	r.led(identity.AuthorityJWT)
 	if keys, findings := receive(); keys != 1 || findings != 0 {
 		t.Errorf("once asked: got %d keys and %d findings, want only the key", keys, findings)
+	}
+	msg.Keys[0].NotAfter = timestamppb.New(r.Now.Add(-time.Second))
+	if keys, findings := receive(); keys != 0 || findings != 0 {
+		t.Errorf("once expired: got %d keys and %d findings, want neither", keys, findings)
 	}
 }
 

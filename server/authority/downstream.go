@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/callmeta"
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
@@ -264,7 +265,7 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[downstreamv1.Keys, worklo
 		b, free := s.cfg.State.Bundle(), s.signsUnconstrained()
 		cross := crosscert.Chains(s.presentedAuthorities())
 		if b != sent || free != sentFree || !slices.EqualFunc(cross, sentCross, bytes.Equal) {
-			out := api.BundleToWire(b)
+			out := readableBundle(stream.Context(), b)
 			out.CrossChains = cross
 			out.Unconstrained = free
 			ahead, _ := s.cfg.Gates.fetchTime(identity.AuthorityJWT, false) // a new key always causes a new bundle
@@ -285,6 +286,19 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[downstreamv1.Keys, worklo
 			return stream.Context().Err()
 		}
 	}
+}
+
+// readableBundle returns the bundle as the caller of Sync can store it. A cluster of 0.11.0 leaves out an ML-DSA root
+// by itself, but rejects the whole bundle for one ML-DSA JWT key. It would then go on trusting a stolen root, and every
+// rotation would wait for its acknowledgement.
+func readableBundle(ctx context.Context, b *identity.Bundle) *workloadv1.Bundle {
+	out := api.BundleToWire(b)
+	if !callmeta.ReadsPostQuantum(ctx) {
+		out.JwtAuthorities = slices.DeleteFunc(out.JwtAuthorities, func(k *workloadv1.JWTKey) bool {
+			return identity.IsPostQuantum(k.GetPublicKey())
+		})
+	}
+	return out
 }
 
 // receiveKeys reads messages until the downstream cluster hangs up. Each may cause a write, so the rate limit of calls
@@ -312,7 +326,7 @@ func (s *Service) receiveKeys(stream grpc.BidiStreamingServer[downstreamv1.Keys,
 		}
 		s.downstreams.setReport(id, clusterBelow{
 			at: s.cfg.Now(), sequence: msg.GetAckedSequence(), reportsUse: msg.GetTells(), uses: msg.GetUses(),
-			heldBack: lacksPostQuantumKey(f, msg),
+			heldBack: lacksPostQuantumKey(f, msg, s.cfg.Now()),
 			postQuantum: map[identity.AuthorityKind]bool{
 				identity.AuthorityX509: slices.Contains(msg.GetPostQuantum(), string(identity.AuthorityX509)),
 				identity.AuthorityJWT:  slices.Contains(msg.GetPostQuantum(), string(identity.AuthorityJWT)),
@@ -402,10 +416,10 @@ func (s *Service) foreignKeys(source string, msg *downstreamv1.Keys) (identity.F
 	return f, nil
 }
 
-// lacksPostQuantumKey reports whether foreignKeys has left out an ML-DSA key of the message.
-func lacksPostQuantumKey(taken identity.Foreign, msg *downstreamv1.Keys) bool {
+// lacksPostQuantumKey reports whether foreignKeys has left out an unexpired ML-DSA key of the message.
+func lacksPostQuantumKey(taken identity.Foreign, msg *downstreamv1.Keys, now time.Time) bool {
 	return slices.ContainsFunc(msg.Keys, func(k *downstreamv1.Keys_Key) bool {
-		return identity.IsPostQuantum(k.PublicKey) &&
+		return identity.IsPostQuantum(k.PublicKey) && now.Before(k.GetNotAfter().AsTime()) &&
 			!slices.ContainsFunc(taken.JWT, func(o identity.JWTKey) bool { return o.ID == k.Kid })
 	})
 }

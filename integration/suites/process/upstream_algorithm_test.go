@@ -59,6 +59,8 @@ func TestLateDownstreamClusterFollowsToPostQuantum(t *testing.T) {
 	}
 }
 
+func hasActivated(s harness.RotationStatus) bool { return s.Phase == "revoke" || s.Phase == "done" }
+
 // A downstream cluster that holds the ML-DSA root back delays the change, and no other rotation.
 func TestOnlyAChangeWaitsForADownstreamClusterToFollow(t *testing.T) {
 	harness.Slow(t)
@@ -69,7 +71,6 @@ func TestOnlyAChangeWaitsForADownstreamClusterToFollow(t *testing.T) {
 	below := harness.NewWorld(t, 1, longerLives+fmt.Sprintf(
 		"ca: {upstream: {countersign: {servers: [%q], socket: %q}}}\n", above.Members[0].Address, agent.Socket))
 	up := &harness.Rotation{World: above}
-	activated := func(s harness.RotationStatus) bool { return s.Phase == "revoke" || s.Phase == "done" }
 	waitsForBelow := func(s harness.RotationStatus) bool {
 		return s.Phase == "activate" && len(s.Gate.Waiting) == 1 &&
 			strings.Contains(s.Gate.Waiting[0].Because, "has not changed to ML-DSA")
@@ -79,11 +80,11 @@ func TestOnlyAChangeWaitsForADownstreamClusterToFollow(t *testing.T) {
 	above.MustAdmin(change...)
 	up.Reaches("x509", "the change waits for the cluster below", waitsForBelow)
 	above.MustAdmin("bundle", "rotate", "--kind", "jwt")
-	up.Reaches("jwt", "the next classical JWT key signs", activated)
+	up.Reaches("jwt", "the next classical JWT key signs", hasActivated)
 	up.Reaches("x509", "the change still waits", waitsForBelow)
 
 	below.MustAdmin(change...)
-	up.Reaches("x509", "the ML-DSA root signs", activated)
+	up.Reaches("x509", "the ML-DSA root signs", hasActivated)
 }
 
 func TestWarningAboutAKeyFromBelowEndsWithItsCure(t *testing.T) {
@@ -111,4 +112,13 @@ func TestWarningAboutAKeyFromBelowEndsWithItsCure(t *testing.T) {
 	warns(above, "has an ML-DSA JWT authority", true)
 	above.MustAdmin("bundle", "rotate", "--kind", "jwt", "--algorithm", "ml-dsa-65", "--accept")
 	warns(above, "has an ML-DSA JWT authority", false)
+
+	// Both keys sign in the end, and each cluster has the other's.
+	up, down := &harness.Rotation{World: above}, &harness.Rotation{World: below}
+	for signer, verifier := range map[*harness.Rotation]*harness.Rotation{up: down, down: up} {
+		kid := signer.Reaches("jwt", "the ML-DSA key signs", hasActivated).NewAuthority
+		if out := verifier.MustAdmin("bundle", "show", "-o", "json"); !strings.Contains(out, kid) {
+			t.Errorf("the other cluster's bundle is %s, want it to have the key %s", out, kid)
+		}
+	}
 }

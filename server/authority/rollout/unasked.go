@@ -41,7 +41,8 @@ func (l *List) Unasked(kind identity.AuthorityKind, parties map[string]livesvids
 			"admin starts the same change there")
 	}
 	if h, ok := l.Upstream(); ok {
-		add(h, "its workloads and those of its other downstream clusters need support for ML-DSA too")
+		add(h, "it needs release 0.12.0 or later. Its workloads and those of its other downstream clusters need "+
+			"support for ML-DSA too")
 	}
 	for _, h := range l.Outside(kind) {
 		if h.Kind != Pin { // the pin keeps working
