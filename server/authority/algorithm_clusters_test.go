@@ -1,6 +1,7 @@
 package authority
 
 import (
+	"context"
 	"crypto"
 	"crypto/x509"
 	"slices"
@@ -8,11 +9,15 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/metadata"
+
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/api/distrust"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/skipmembers"
 	"countersign.io/countersign/server/checks"
@@ -285,5 +290,52 @@ func TestClusterWithAPostQuantumKeyFromAboveTakesTheNext(t *testing.T) {
 	s.State.Must(s.State.PutForeign(t.Context(), active))
 	if _, held := s.srv.withoutPostQuantum(next); len(held) != 0 {
 		t.Errorf("with the upstream's active ML-DSA keys, the cluster holds back %v, want nothing", held)
+	}
+}
+
+func TestCheckNamesPostQuantumRootsThatStayAfterARollback(t *testing.T) {
+	s, _ := newCompany(t)
+	root, _, err := ca.NewX509Authority(s.TD, identity.MLDSA65, 1000*time.Hour, s.Now)
+	s.State.Must(err)
+	roots := [][]byte{s.root.Raw, root.Cert}
+	d := s.srv.Dependency(probe.UpstreamCA{Try: func(context.Context) ([][]byte, error) { return roots, nil }})
+	want := func(when string, leftOut bool, notices int) {
+		t.Helper()
+		s.companyReports(roots...)
+		if err := d.Try(t.Context()); (err != nil) != leftOut || (s.postQuantumRoots() == 0) != leftOut {
+			t.Errorf("%s, the bundle has %d ML-DSA roots and the probe says %v, want the root left out = %t",
+				when, s.postQuantumRoots(), err, leftOut)
+		}
+		x := &checks.Report{Now: s.Now}
+		s.srv.examineKeptKeys(x)
+		if len(x.Findings) != notices {
+			t.Errorf("%s, the findings are %v, want %d", when, x.Findings, notices)
+		}
+	}
+
+	want("unasked", true, 0)
+	_, err = s.change(x509Kind, identity.MLDSA65)
+	s.State.Must(err)
+	s.run(time.Second)
+	want("during the change", false, 0)
+	_, err = s.srv.abandon(t.Context(), s.rotation(x509Kind), "a test", false)
+	s.State.Must(err)
+	want("after its rollback", false, 1)
+}
+
+func TestOnlyAClusterThatReadsPostQuantumKeysGetsThem(t *testing.T) {
+	r := newRotor(t)
+	_, err := r.change(identity.AuthorityJWT, identity.MLDSA65)
+	r.State.Must(err)
+	r.led(identity.AuthorityJWT)
+
+	sent, _ := metadata.FromOutgoingContext(callmeta.WithPostQuantum(t.Context()))
+	all := readableBundle(metadata.NewIncomingContext(t.Context(), sent), r.State.Bundle()).GetJwtAuthorities()
+	if len(all) != 2 {
+		t.Errorf("a cluster that reads ML-DSA gets %d JWT keys, want both", len(all))
+	}
+	rest := readableBundle(t.Context(), r.State.Bundle()).GetJwtAuthorities()
+	if len(rest) != 1 || identity.IsPostQuantum(rest[0].GetPublicKey()) {
+		t.Errorf("a cluster of 0.11.0 gets %d JWT keys, want only the classical one", len(rest))
 	}
 }

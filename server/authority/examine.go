@@ -307,6 +307,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checks.Report) {
 		s.examineInstalledRoots(x)
 		s.examineTaintsAbove(x)
 		s.examineLostRoot(x)
+		s.examineKeptKeys(x)
 		s.examineBans(x)
 		s.examineChains(ctx, x)
 		defer s.examineHolders(ctx, x) // last, because they may be many

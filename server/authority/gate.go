@@ -157,7 +157,7 @@ func (g *gate) toWire() *adminv1.Gate {
 //
 // A downstream cluster acknowledges a bundle even if it leaves the ML-DSA keys out, as does one whose release knows no
 // ML-DSA. A change to ML-DSA therefore also waits until that cluster says that it has followed. No other rotation needs
-// to, because a cluster that has the active ML-DSA key takes the next one too (see withoutPostQuantum), and one that
+// to, because a cluster that has the active ML-DSA key takes the next one too (see takesPostQuantum), and one that
 // lacks it loses nothing.
 func (s *Gates) bundleGate(c presence.Result, sequence uint64, root rollout.KeptRoot, changeTo identity.Algorithm,
 	now time.Time) gate {

@@ -44,7 +44,7 @@ func (s *Service) tryUpstream(ctx context.Context, up probe.UpstreamCA) error {
 
 // checkAllPublished names the first unexpired root that is left out of the bundle.
 func (s *Service) checkAllPublished(roots [][]byte) error {
-	postQuantum := s.usesPostQuantum(identity.AuthorityX509)
+	postQuantum := s.takesPostQuantum(identity.AuthorityX509)
 	if _, err := ca.UsableRoots(liveOr(roots, nil, s.cfg.Now()), postQuantum); err != nil {
 		return probe.Certain.On(fmt.Errorf("one of the upstream CA's roots is left out of the trust bundle, so "+
 			"replace it or remove it from the upstream: %w", err))
@@ -59,7 +59,7 @@ func (s *Service) compareRoots(roots [][]byte) error {
 	}
 	current, now := s.upstreamBundle().X509, s.cfg.Now()
 	current, _ = ca.UsableRoots(current, true) // a leader of an earlier release may have stored others
-	roots, _ = ca.UsableRoots(roots, s.usesPostQuantum(identity.AuthorityX509))
+	roots, _ = ca.UsableRoots(roots, s.takesPostQuantum(identity.AuthorityX509))
 	same := slices.Equal(livePins(roots, now), livePins(current, now))
 	if s.belowCluster() { // its roots change by themselves, and one shared root shows that it is the same cluster
 		same = slices.ContainsFunc(roots, func(root []byte) bool { return rootcert.KeyIn(root, current...) })

@@ -33,18 +33,29 @@ func (u *upstreamLoop) withUsableRoots(reported *identity.Above) (*identity.Abov
 	return &rest, nil
 }
 
+// takesPostQuantum reports whether the bundle takes the upstream's ML-DSA keys of the kind.
+//
+// Once the bundle has one of them, it takes them all, even if this cluster has gone back to a classical algorithm. That
+// key's SVIDs may be in use here, and the upstream's next rotation must not end that.
+func (s *Service) takesPostQuantum(kind identity.AuthorityKind) bool {
+	stored := s.upstreamBundle()
+	has := slices.ContainsFunc(stored.X509, identity.IsPostQuantum)
+	if kind == identity.AuthorityJWT {
+		has = slices.ContainsFunc(stored.JWT, isPostQuantumKey)
+	}
+	return has || s.usesPostQuantum(kind)
+}
+
+func isPostQuantumKey(k identity.JWTKey) bool { return identity.IsPostQuantum(k.PublicKey) }
+
 // withoutPostQuantum returns the bundle without the ML-DSA keys that this cluster's admin has not asked for, and the
 // kinds of those keys.
-//
-// Once the bundle has one of the upstream's ML-DSA keys, it takes all of that kind, even if this cluster has gone back
-// to a classical algorithm. That key's SVIDs may be in use here, and the upstream's next rotation must not end that.
 func (s *Service) withoutPostQuantum(reported *identity.Above) (_ *identity.Above, held []identity.AuthorityKind) {
 	rest, stored := *reported, s.upstreamBundle()
-	isPostQuantum := func(k identity.JWTKey) bool { return identity.IsPostQuantum(k.PublicKey) }
-	if !s.usesPostQuantum(identity.AuthorityJWT) && !slices.ContainsFunc(stored.JWT, isPostQuantum) {
-		rest.JWT = slices.DeleteFunc(slices.Clone(rest.JWT), isPostQuantum)
+	if !s.takesPostQuantum(identity.AuthorityJWT) {
+		rest.JWT = slices.DeleteFunc(slices.Clone(rest.JWT), isPostQuantumKey)
 	}
-	if !s.usesPostQuantum(identity.AuthorityX509) && !slices.ContainsFunc(stored.X509, identity.IsPostQuantum) {
+	if !s.takesPostQuantum(identity.AuthorityX509) {
 		rest.X509, _ = ca.UsableRoots(rest.X509, false)
 	}
 
@@ -76,6 +87,22 @@ func (s *Service) examineHeldKeys(x *checks.Report) {
 				"out of its bundle. The workloads here will reject what that authority signs",
 			Remedy:  "change this cluster's algorithm too, or have the upstream cluster's admin roll the change back",
 			Command: "countersign bundle rotate --kind " + string(kind) + " --algorithm ml-dsa-65 --dry-run",
+		})
+	}
+}
+
+// examineKeptKeys tells an admin who has gone back to a classical algorithm why the bundle still has ML-DSA.
+func (s *Service) examineKeptKeys(x *checks.Report) {
+	for _, kind := range []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT} {
+		if !s.takesPostQuantum(kind) || s.usesPostQuantum(kind) {
+			continue
+		}
+		x.Put(finding.Finding{
+			Severity: checks.Notice,
+			Subject:  place.General("upstream CA"),
+			Problem: "this cluster has no ML-DSA " + string(kind) + " authority any more, but its bundle still " +
+				"takes those of the upstream. Programs without support for ML-DSA may reject the bundle",
+			Remedy: "have the upstream's admin go back to a classical algorithm too",
 		})
 	}
 }
