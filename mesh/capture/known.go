@@ -70,13 +70,18 @@ func knownChains(r *request) []chain {
 		repeated = hasBit(expr.CtKeySTATUS, statusConfirmed)
 		halfOpen = append(step{&expr.Ct{Register: 1, Key: expr.CtKeySTATUS}},
 			is(bitwise(native(statusAssured), native(0)), native(0))...)
-		mark  = &expr.Ct{Register: 1, Key: expr.CtKeyMARK}
-		heard = step{mark, bitwise(native(^uint32(silentMark)), native(0)),
+		isReply = is(&expr.Ct{Register: 1, Key: expr.CtKeyDIRECTION}, []byte{1})
+		stray   = hasBit(expr.CtKeySTATE, expr.CtStateBitINVALID|expr.CtStateBitUNTRACKED)
+		mark    = &expr.Ct{Register: 1, Key: expr.CtKeyMARK}
+		heard   = step{mark, bitwise(native(^uint32(silentMark)), native(0)),
 			&expr.Ct{Register: 1, Key: expr.CtKeyMARK, SourceRegister: true}}
 	)
 	var abandoned, handshakes [][]step
 	dials := [][]step{{flagsAreNot(flagSYN|flagACK, flagSYN), accept}}
 	replies := [][]step{
+		// Anybody can send a packet that belongs to no connection. It has no mark and no direction, so it would pass
+		// the next two rules, and this chain may see it before the guards drop it.
+		{stray, accept},
 		{{mark}, is(bitwise(native(silentMark), native(0)), native(0)), accept},
 		{is(&expr.Ct{Register: 1, Key: expr.CtKeyDIRECTION}, []byte{0}), accept},
 		{flagsAreNot(flagPSH|flagFIN, 0), heard, accept},
@@ -101,7 +106,7 @@ func knownChains(r *request) []chain {
 		abandoned = append(abandoned, []step{hasFlags(flagRST, flagRST), halfOpen, family, to, forget})
 		handshakes = append(handshakes,
 			[]step{hasFlags(flagRST, flagRST), halfOpen, family, from, forget},
-			[]step{hasFlags(flagSYN|flagACK, flagSYN|flagACK), family, from,
+			[]step{hasFlags(flagSYN|flagACK, flagSYN|flagACK), isReply, family, from,
 				change(dead, dynsetDelete), change(accepted, unix.NFT_DYNSET_OP_UPDATE)})
 		dials = append(dials,
 			[]step{program, family, to, isIn(known, true), setMark(knownMark)},

@@ -164,6 +164,31 @@ func TestAResetHandshakeIsForgotten(t *testing.T) {
 	}
 }
 
+// Another pod must not decide which destinations count as dead, or fill the set of those that have accepted.
+func TestAStraySYNACKRevivesNothing(t *testing.T) {
+	t.Parallel()
+	pod, far := newPair(t)
+	pod.capture(validRequest())
+	pod.startProxy()
+	pod.want(mesh.ProxyUser, "192.0.2.2:90", "refused")
+	pod.want(programUser, "192.0.2.2:90", "refused")
+
+	// It goes from 192.0.2.2:90 to 192.0.2.1:9, and has the checksum for those addresses.
+	segment := []byte{0, 90, 0, 9, 0, 0, 0, 1, 0, 0, 0, 1, 5 << 4, flagSYN | flagACK, 0, 1, 0x2b, 0x69, 0, 0}
+	if err := far.as(0, func() error {
+		c, err := net.Dial("ip4:tcp", "192.0.2.1")
+		if err != nil {
+			return err
+		}
+		defer c.Close()
+		_, err = c.Write(segment)
+		return err
+	}); err != nil {
+		t.Fatal(err)
+	}
+	pod.want(programUser, "192.0.2.2:90", "refused")
+}
+
 // A client of a dual-stack Service goes on to its second address only if the connect to the first one fails.
 func TestADeadDestinationIsRefusedWithoutTheAgent(t *testing.T) {
 	t.Parallel()
