@@ -89,6 +89,16 @@ func TestProxyPullSecrets(t *testing.T) {
 	}
 }
 
+// checkWebhookProbe fails for a probe that a frozen process would pass.
+func checkWebhookProbe(t *testing.T, c corev1.Container) {
+	t.Helper()
+	get := c.ReadinessProbe.HTTPGet
+	if get == nil || get.Scheme != corev1.URISchemeHTTPS || get.Path != webhook.ReadyPath ||
+		get.Port.StrVal != c.Ports[0].Name {
+		t.Errorf("the readiness probe is %+v, want a request to the webhook", c.ReadinessProbe)
+	}
+}
+
 func TestMesh(t *testing.T) {
 	got := render(t, deploy.Options{Namespace: "cs", AppVersion: "7", Values: values(t, required+
 		"mesh: {enabled: true, proxy: {resources: {limits: {cpu: 1, memory: 134217728}}, pullSecrets: [a]}}")})
@@ -127,6 +137,7 @@ func TestMeshElsewhere(t *testing.T) {
 		t.Fatalf("%v, or the controller may not publish its certificate", err)
 	}
 	checkWebhook(t, got, "countersign-controller", c, m)
+	checkWebhookProbe(t, c)
 	gateway := into[appsv1.Deployment](t, got["Deployment/countersign-gateway"]).Spec
 	checkRestricted(t, gateway.Template.Spec)
 	if s := into[corev1.Service](t, got["Service/countersign-gateway"]).Spec; *gateway.Replicas != 2 ||

@@ -154,6 +154,7 @@ func TestWebhookOnTheHostsNetwork(t *testing.T) {
 	if err != nil || !pod.HostNetwork || m.Listen != ":10260" || c.Ports[0].ContainerPort != 10260 {
 		t.Errorf("the pod is %+v: %v", pod, err)
 	}
+	checkWebhookProbe(t, c)
 	if into[appsv1.StatefulSet](t, got["StatefulSet/countersign"]).Spec.Template.Spec.HostNetwork {
 		t.Error("the members are on the host's network")
 	}

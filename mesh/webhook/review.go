@@ -22,6 +22,10 @@ const Path = "/inject"
 // TokenPath is the same for pods that need a token and no proxy.
 const TokenPath = "/token"
 
+// ReadyPath answers the kubelet's probe. A TCP probe would not do, because the kernel accepts connections for a frozen
+// process.
+const ReadyPath = "/ready"
+
 const (
 	maxBody   = 2 << 20 // etcd stores no object beyond 1.5 MiB
 	smallBody = 64 << 10
@@ -50,6 +54,9 @@ func newReviewer(s inject.Settings, tokens inject.TokenSettings, log *slog.Logge
 }
 
 func (v *reviewer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if r.URL.Path == ReadyPath && r.Method == http.MethodGet {
+		return
+	}
 	if r.URL.Path != Path && r.URL.Path != TokenPath || r.Method != http.MethodPost {
 		http.Error(w, "expected POST "+Path, http.StatusNotFound)
 		return

@@ -138,7 +138,7 @@ func (w *Webhook) Faults() (out []string) {
 func (w *Webhook) Certificate() *tls.Certificate { return w.keeper.current.Load() }
 
 func (w *Webhook) serve(ctx context.Context, healthy func()) error {
-	// An open port then means a working webhook, so a TCP probe can tell.
+	// The port stays closed until then, so that the readiness probe fails.
 	select {
 	case <-w.keeper.usable:
 	case <-ctx.Done():

@@ -261,6 +261,19 @@ func TestReviews(t *testing.T) {
 	}
 }
 
+// A busy webhook must stay in its Service, or its load would move to the others.
+func TestTheProbeWaitsForNoReview(t *testing.T) {
+	v := newReviewer(inject.Settings{}, inject.TokenSettings{}, slog.New(slog.DiscardHandler))
+	defer v.working.take(t.Context(), "another caller")()
+	for path, want := range map[string]int{ReadyPath: http.StatusOK, Path: http.StatusNotFound} {
+		got := httptest.NewRecorder()
+		v.ServeHTTP(got, httptest.NewRequest(http.MethodGet, path, nil))
+		if got.Code != want {
+			t.Errorf("GET %s: status %d, want %d", path, got.Code, want)
+		}
+	}
+}
+
 func TestLargeBodies(t *testing.T) {
 	v := newReviewer(inject.Settings{}, inject.TokenSettings{}, slog.New(slog.DiscardHandler))
 	for range largeBodies + 1 { // each gives its slot back

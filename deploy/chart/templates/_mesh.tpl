@@ -75,6 +75,15 @@ AKS has owned that field since, so a server-side apply of any other value is a c
 {{ ((.Values.mesh).webhook).port | default 10250 }}
 {{- end }}
 
+{{/* For the pods that serve the webhook and are no members. */}}
+{{- define "countersign.webhook.probe" -}}
+# The port opens once the webhook has a certificate that the API server knows.
+readinessProbe:
+  httpGet: {scheme: HTTPS, path: /ready, port: webhook}
+  periodSeconds: 2
+  timeoutSeconds: 5
+{{- end }}
+
 {{/* The section kubernetes.mesh, as JSON. */}}
 {{- define "countersign.webhook.settings" -}}
 {{- $mesh := dict "listen" (printf ":%s" (include "countersign.webhook.port" .)) "image" (include "countersign.agent.image" .) "pull_policy" .Values.image.pullPolicy -}}

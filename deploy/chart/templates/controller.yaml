@@ -166,10 +166,7 @@ metadata:
             - {{ printf "--mesh=%s" (include "countersign.webhook.settings" .) | quote }}
           ports:
             - {name: webhook, containerPort: {{ include "countersign.webhook.port" . }}}
-          # The port opens once the webhook has a certificate that the API server knows.
-          readinessProbe:
-            tcpSocket: {port: webhook}
-            periodSeconds: 2
+          {{- include "countersign.webhook.probe" . | nindent 10 }}
             {{- end }}
           env:
             - {name: COUNTERSIGN_MEMBER, value: {{ .Values.controller.members | default .Values.agent.servers | join "," | quote }}}

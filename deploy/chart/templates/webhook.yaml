@@ -90,10 +90,7 @@ metadata:
             - {{ printf "--mesh=%s" (include "countersign.webhook.settings" .) | quote }}
           ports:
             - {name: webhook, containerPort: {{ $port }}, hostPort: {{ $port }}}
-          # The port opens once the webhook has a certificate that the API server knows.
-          readinessProbe:
-            tcpSocket: {port: webhook}
-            periodSeconds: 2
+          {{- include "countersign.webhook.probe" . | nindent 10 }}
           resources: {{- toYaml ($part.resources | default (fromYaml "{requests: {cpu: 20m, memory: 64Mi}, limits: {memory: 512Mi}}")) | nindent 12 }}
           securityContext: {{- include "countersign.restricted" . | nindent 12 }}
 ---
