@@ -253,7 +253,8 @@ func (c *pilot) RemoveFailedServer(s *autopilot.Server) {
 		n.log.Warn("cannot remove a member that has been unreachable for too long", "member", s.ID, "error", err)
 		return
 	}
-	n.log.Warn("removed a member that was unreachable for too long; it needs an empty data directory to join again",
+	n.log.Warn("removed a member that was unreachable for too long; to join again, a machine needs an empty data "+
+		"directory and a new token, and a pod only has to start",
 		"member", s.ID, "address", s.Address, "after", n.cfg.RemoveDeadAfter)
 }
 

@@ -33,8 +33,8 @@ func (n *Node) Superseded() bool { return n.removal.happened() && n.removal.supe
 func (n *Node) removed(by string, superseded bool) {
 	n.removal.once.Do(func() {
 		n.removal.superseded = superseded
-		n.log.Warn("this member was removed from the cluster and should be stopped; to join again, it needs an empty "+
-			"data directory and a new token",
+		n.log.Warn("this member was removed from the cluster and should be stopped; to join again, a machine needs "+
+			"an empty data directory and a new token, and a pod needs a restart",
 			"learned_from", by)
 		close(n.removal.done)
 	})

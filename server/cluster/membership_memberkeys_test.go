@@ -82,7 +82,7 @@ func TestMembersKnowEachOtherByKeys(t *testing.T) {
 		},
 		"server not on record": {
 			client: conf(a, map[string][]byte{"a": keyA}), server: conf(b, keys), id: "b",
-			says: "countersign cluster remove b",
+			says: "PersistentVolumeClaim on Kubernetes. First run: `countersign cluster remove b`",
 		},
 		"for another protocol": {
 			client: conf(a, keys), server: conf(b, keys), id: "b", alpn: rpc.ALPN, says: "certificate",
@@ -126,7 +126,8 @@ func TestMemberKeysOnRecord(t *testing.T) {
 	}
 	record(earlier)
 	if said := w.Services.Membership.KeyTrouble(); len(said) != 1 ||
-		!strings.Contains(said[0], "countersign cluster remove "+self) {
-		t.Errorf("it says %q", said)
+		!strings.Contains(said[0], "countersign cluster remove "+self) ||
+		!strings.Contains(said[0], "empty data_dir") || !strings.Contains(said[0], "PersistentVolumeClaim") {
+		t.Errorf("it says %q, want the steps for a machine and for a pod", said)
 	}
 }

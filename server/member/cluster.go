@@ -26,6 +26,7 @@ import (
 	"countersign.io/countersign/server/calls/mtls"
 	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/cluster/membership"
 	"countersign.io/countersign/server/member/sealkey"
 )
 
@@ -94,11 +95,9 @@ func (r *refusals) record(id string, refused bool) bool {
 }
 
 func (r *refusals) advice() string {
-	return fmt.Sprintf("this member was removed, or was offline during a root rotation and has no persistent key "+
-		"registered. Run \"countersign cluster remove %s\" on another member, then empty data_dir here and join with "+
-		"a new token. If there is no leader because all members were down until their root expired, run "+
-		"\"countersign cluster recover\" on one member and join the others to it",
-		r.self)
+	return "this member was removed, or was offline during a root rotation and has no persistent key registered. " +
+		membership.RejoinSteps(r.self) + ". If there is no leader because all members were down until their root " +
+		"expired, run \"countersign cluster recover\" on one member and join the others to it"
 }
 
 // explain says which members refuse this one and what to do. It is empty if none does.

@@ -251,20 +251,19 @@ func (c Config) unknownMember(name string, err error) error {
 	if name == "" || c.MemberKeys == nil {
 		return err
 	}
+	replace := "it must join again, with an empty data_dir and a new token on a machine, or with a new " +
+		"PersistentVolumeClaim on Kubernetes. First run: `countersign cluster remove " + shellword.Quote(name) + "`"
 	keys, strict := c.MemberKeys(name)
 	switch {
 	case len(keys) == 0:
 		return fmt.Errorf("%w. The peer member has no registered persistent key (member.key). If it was offline "+
-			"during a CA rotation, remove it, empty its data_dir, and join it with a new token. To remove the peer, "+
-			"run: `countersign cluster remove %s`",
-			err, shellword.Quote(name))
+			"during a CA rotation, %s", err, replace)
 	case !strict:
 		return fmt.Errorf("%w. This member does not know the peer's persistent key (its member.key). If the peer "+
 			"joined while this member was down, this resolves itself in a moment", err)
 	}
 	return fmt.Errorf("%w. The peer's persistent key (member.key) differs from the registered one. Check that the "+
-		"right member runs at that address. If that member has lost its key, it must join again with a new token. In "+
-		"that case, first run: `countersign cluster remove %s`", err, shellword.Quote(name))
+		"right member runs at that address. If that member has lost its key, %s", err, replace)
 }
 
 // Pinned is for a newcomer's first contact: it accepts a member of any trust domain whose chain leads to the

@@ -31,7 +31,8 @@ func (s *Service) registerMember(ctx context.Context, m identity.Member) error {
 		// the leader would not replace the old key
 		if old.ID == m.ID && len(old.Key) > 0 && !bytes.Equal(old.Key, m.Key) {
 			return fmt.Errorf("cannot replace the earlier member with the same name (%w). Remove that member, then "+
-				"join with a new token. To remove it, run: `countersign cluster remove %s`", err, m.ID)
+				"join again (a machine needs a new token). To remove it, run: `countersign cluster remove %s`",
+				err, m.ID)
 		}
 	}
 	s.cfg.Log.Warn("cannot register a new member's key yet; the join continues, and the leader will register the key "+
@@ -84,6 +85,13 @@ func (s *Service) lostKey() (own identity.Member, lost bool) {
 	return identity.Member{}, false
 }
 
+// RejoinSteps tells an operator how to readmit this member if the others reject its certificate. Restarting a pod is
+// not enough, because such a member may never learn that it was removed.
+func RejoinSteps(self string) string {
+	return fmt.Sprintf("Run \"countersign cluster remove %s\" on another member. On a machine, then empty data_dir "+
+		"here and join with a new token. On Kubernetes, then delete this pod and its PersistentVolumeClaim", self)
+}
+
 // KeyTrouble tells an operator what to do if this member has lost its lasting key.
 func (s *Service) KeyTrouble() []string {
 	own, lost := s.lostKey()
@@ -91,8 +99,7 @@ func (s *Service) KeyTrouble() []string {
 		return nil
 	}
 	return []string{
-		fmt.Sprintf("this member has lost its persistent key (member.key), and the other members do not recognize "+
-			"its new key. Run \"countersign cluster remove %s\" on another member, then empty data_dir here and join "+
-			"with a new token", own.ID),
+		"this member has lost its persistent key (member.key), and the other members do not recognize its new key. " +
+			RejoinSteps(own.ID),
 	}
 }
