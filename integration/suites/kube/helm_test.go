@@ -225,9 +225,10 @@ func upgradeAfterOthers(t *testing.T, m *harness.Terminal, force string) {
 	m.OK(install + " --set mesh.enabled=true,spire.enabled=true,spire.hostSockets={/run/spire/agent.sock}")
 
 	// A member publishes its certificate for the webhooks, and an operator tries a release on one member.
+	// The first entry belongs to the mesh, and the last one to SPIRE's sockets.
 	m.OK(`kubectl patch mutatingwebhookconfiguration countersign-mesh --field-manager countersign-webhook ` +
 		`--type json -p '[{"op":"add","path":"/webhooks/0/clientConfig/caBundle","value":"eA=="},` +
-		`{"op":"add","path":"/webhooks/2/clientConfig/caBundle","value":"eA=="}]'`)
+		`{"op":"add","path":"/webhooks/10/clientConfig/caBundle","value":"eA=="}]'`)
 	m.OK(inline(t, upgradeGuide, `"partition":2`))
 	to("v2", "")
 	m.OK(documented(t, upgradeGuide, "helm rollback countersign"))
