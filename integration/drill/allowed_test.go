@@ -53,7 +53,7 @@ var allowances = []allowance{
 		because: "fix/stolen-authority: it keeps the stolen root until you send it a new invite"},
 	{during: "taint replace-root", open: "partner",
 		because: "fix/stolen-authority: open connections stay until the partner restarts its proxies"},
-	{during: "taint", calls: "nginx", because: "identities/acme: After a compromise, copy the new roots to the hosts"},
+	{during: "taint", calls: "nginx", because: "identities/acme: copy the new roots to the hosts"},
 	{during: "replace-root", calls: "to-partner from-partner nginx",
 		because: "fix/stolen-key: and ACME hosts are cut off too"},
 	{during: "taint replace-root", part: "company", copies: "go-spiffe envoy nginx",
