@@ -38,7 +38,7 @@
         that: with_data | length > 0 or signs.results | selectattr('rc', '==', 0) | list | length == 0
         fail_msg: >-
           No member has data, but one has run before. Check that the members' disks are mounted.
-          If the data is lost, restore a backup. To start over, see "Start over with a new CA" in docs/operate/cluster.md.
+          If the data is lost, restore a backup. To start over, see docs/reference/members.md#start-over-with-a-new-ca.
     - name: Read the shared settings, if there are any
       vars: {file: "{{ playbook_dir }}/shared.yaml"}
       set_fact: {shared: "{{ lookup('file', file) if file is exists else '' }}"}

@@ -145,7 +145,7 @@ func (c *settings) kubeCluster(data importer.Section) {
 	c.set("kubernetes.default_id", "none")
 	c.setPath("kubernetes.kubeconfig", kubeconfig)
 	c.report.Note(data.Path, "members need the permissions that the Countersign chart gives them "+
-		"(docs/install/kubernetes.md)")
+		"(docs/reference/kubernetes.md#what-members-may-do)")
 }
 
 // x509pop admits agents only if it can translate every setting, because any other may restrict them.
