@@ -133,7 +133,7 @@ type Seal struct {
 }
 
 // Admins lists the SPIFFE IDs that may administer the cluster, in addition to those that entries make admins
-// (docs/admin/roles.md). It should be the same on every member, because each member applies its own list.
+// (docs/reference/roles.md). It should be the same on every member, because each member applies its own list.
 type Admins struct {
 	// remote admins: a list of {id: SPIFFE-ID, role: reader, on-call, operator or security}, the same on every member
 	IDs []AdminID `yaml:"ids"`

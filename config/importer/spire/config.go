@@ -251,7 +251,7 @@ func (c *settings) server(s, experimental importer.Section) {
 	c.lifetime(s, "default_jwt_svid_ttl", "jwt_ttl", identity.MaxJWTTL)
 	c.set("x509_hashed_subject", true)
 	c.report.Note("x509_hashed_subject", "enabled, because SPIRE's SVIDs always have a subject, and some programs "+
-		"need one. The subject differs from SPIRE's (docs/consumers/overview.md#common-names-and-ip-addresses)")
+		"need one. The subject differs from SPIRE's (docs/reference/identities.md#subjects)")
 	c.jwt(s)
 	c.rateLimits(s.Section("ratelimit"))
 	c.authorityKeys(s)
@@ -417,7 +417,7 @@ func (c *settings) sds(s importer.Section) {
 	name := func(key, ours string, also ...string) string {
 		text := cmp.Or(s.Text(key), ours)
 		if text != ours && !slices.Contains(also, text) {
-			c.report.Leave(s.Name(key), "SDS resource names cannot be changed. docs/consumers/envoy.md lists the "+
+			c.report.Leave(s.Name(key), "SDS resource names cannot be changed. docs/reference/envoy.md lists the "+
 				"fixed names")
 		}
 		return text
