@@ -17,17 +17,19 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/config/importer"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/hclfile"
+	"countersign.io/countersign/internal/parse/textfile"
 	"countersign.io/countersign/internal/parse/typed"
 )
 
 // memberPort differs from SPIRE's, so that both can run on one machine.
 const memberPort = "8443"
 
-// Config translates a server.conf or agent.conf, in HCL, JSON or YAML, into a member's or an agent's file. The report
-// names settings, and quotes no value that could be a secret. The errors wrap identity.ErrInvalid.
+// Config translates a server.conf or agent.conf into a member's or an agent's file. The report names settings, and
+// quotes no value that could be a secret. The errors wrap identity.ErrInvalid.
 func Config(name string, data []byte, o Options) ([]byte, *importer.Report, error) {
 	c := &settings{Options: o, report: &importer.Report{}, out: map[string]any{}}
-	text, err := c.translate(name, data)
+	text, err := c.translate(data)
 	if err != nil {
 		return nil, nil, importer.Invalid("%s: %v", name, err)
 	}
@@ -46,9 +48,19 @@ type settings struct {
 	podsToBroker bool             // that attestor lets every broker name every pod of the node
 }
 
-func (c *settings) translate(name string, data []byte) ([]byte, error) {
-	block, err := readConfig(name, data)
+// yamlSection recognises SPIRE's experimental YAML format, in a file that is neither HCL nor JSON.
+var yamlSection = regexp.MustCompile(`(?m)^(server|agent):`)
+
+func (c *settings) translate(data []byte) ([]byte, error) {
+	data, err := textfile.Decode(data)
 	if err != nil {
+		return nil, err
+	}
+	block, err := hclfile.Parse(data)
+	if err != nil && yamlSection.Match(data) {
+		return nil, errors.New("the file is YAML, but the import reads only HCL and JSON. Convert it to JSON with " +
+			"the same keys, for example with yq, and import the result")
+	} else if err != nil {
 		return nil, err
 	}
 	block.DropNulls() // SPIRE's chart writes "plugin_data": null

@@ -200,41 +200,20 @@ func TestBrokersGainNothing(t *testing.T) {
 	}
 }
 
-func TestYAMLConfig(t *testing.T) {
-	const file = `agent:
-  trust_domain: example.org
-  server_address: ca.example.org
-  server_port: 8081
-  join_token: hunter2
-  experimental: {enable_yaml_config: true}
-plugins:
-  KeyManager:
-    memory: &plain
-      plugin_data:
-  NodeAttestor:
-    k8s_psat:
-      <<: *plain
-      plugin_data: {cluster: 1.10}
-`
-	want, _ := translated(t, []byte(`agent { trust_domain = "example.org" server_address = "ca.example.org" }
-		plugins { NodeAttestor "k8s_psat" { plugin_data { cluster = "1.10" } } }`), Options{})
-	if got, leftOut := translated(t, []byte(file), Options{}); string(got) != string(want) || leftOut != nil {
-		t.Errorf("left out %q and\n%s\nwant\n%s", leftOut, got, want)
+func TestYAMLMustBeConverted(t *testing.T) {
+	const file = "# For a node.\nagent:\n  trust_domain: example.org\n  join_token: hunter2\nplugins: {}\n"
+	for text, isYAML := range map[string]bool{file: true, "---\n" + file: true, "agent {\n": false} {
+		_, _, err := Config("f", []byte(text), Options{})
+		if !errors.Is(err, identity.ErrInvalid) || strings.Contains(err.Error(), "Convert it to JSON") != isYAML ||
+			strings.Contains(err.Error(), "hunter2") {
+			t.Errorf("%q: got %v, want no secret, and advice for YAML: %v", text, err, isYAML)
+		}
 	}
 
-	for text, want := range map[string]string{
-		"":                              "not a SPIRE server.conf",
-		"hunter2":                       "not a set of sections",
-		file + "agent: {}\n":            "repeated key",
-		file + "---\n" + file:           "line 15 begins a second",
-		file + "a: *hunter2\n":          "not valid YAML",
-		file + "a: &loop {b: *loop}\n":  "not a set of sections",
-		"agent:\n  a: b\n   hunter2: c": "line 3 is not valid YAML",
-	} {
-		_, _, err := Config("agent.yaml", []byte(text), Options{})
-		if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), want) ||
-			strings.Contains(err.Error(), "hunter2") {
-			t.Errorf("%q: got %v, want %q and no secret", text, err, want)
-		}
+	const converted = `{"agent": {"trust_domain": "example.org", "experimental": {"enable_yaml_config": true}},
+		"plugins": {"KeyManager": {"memory": {"plugin_data": null}}, "NodeAttestor": {"join_token": {}}}}`
+	want, _ := translated(t, agentWith("", ""), Options{})
+	if got, leftOut := translated(t, []byte(converted), Options{}); string(got) != string(want) || leftOut != nil {
+		t.Errorf("left out %q and\n%s\nwant\n%s", leftOut, got, want)
 	}
 }
