@@ -9,15 +9,17 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// defaultKeyType is that of SPIRE 1.17. Earlier releases use P-256, but a file does not say which release reads it.
-const defaultKeyType = string(identity.P384)
+// defaultKeyType is ours, and that of SPIRE before 1.17. A file does not say which release reads it. A program that
+// works with the P-384 certificates of 1.17 also works with P-256, but the reverse is false: Envoy before 1.33 does not
+// load a P-384 SVID. For tokens, neither guess is safe, so the migration compares the algorithm with SPIRE's real keys.
+const defaultKeyType = string(identity.P256)
 
 func (c *settings) authorityKeys(s importer.Section) {
 	caKey := s.Text("ca_key_type")
 	jwtKey := cmp.Or(s.Text("jwt_key_type"), caKey)
 	if jwtKey == "" {
-		c.report.Note(s.Name("jwt_key_type"), "not set, so JWT-SVIDs are signed with ES384, as in SPIRE 1.17. For an "+
-			"earlier SPIRE, set ca.jwt_algorithm to ES256")
+		c.report.Note(s.Name("jwt_key_type"), "not set, so JWT-SVIDs are signed with ES256, as in SPIRE before 1.17. "+
+			"For SPIRE 1.17 or later, change ca.jwt_algorithm to ES384")
 	}
 
 	available := identity.AuthorityAlgorithms()
@@ -46,8 +48,8 @@ func (c *settings) workloadKeys(s importer.Section) {
 func (c *settings) keyType(subject, theirs, setting string, available []identity.Algorithm) identity.Algorithm {
 	ours, same := closestKeyType(cmp.Or(theirs, defaultKeyType), available)
 	if theirs == "" {
-		c.report.Note(subject, "not set, so "+setting+" is ec-p384, as in SPIRE 1.17. For an earlier SPIRE, change "+
-			"it to ec-p256")
+		c.report.Note(subject, "not set, so "+setting+" is ec-p256, as in SPIRE before 1.17. To keep the default of "+
+			"SPIRE 1.17 or later, change it to ec-p384")
 	} else if !same {
 		c.report.Note(subject, "this key type is not available, so "+setting+" is "+string(ours)+". Check that your "+
 			"programs accept that")

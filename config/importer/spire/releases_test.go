@@ -86,13 +86,13 @@ func keyNotes(t *testing.T, data []byte) (text []byte, noted string) {
 
 func TestKeyTypes(t *testing.T) {
 	for _, c := range []struct{ settings, ca, jwt, noted string }{
-		{``, "ec-p384", "ES384", "ca jwt"},
+		{``, "ec-p256", "ES256", "ca jwt"},
 		{`ca_key_type = "ec-p256"`, "ec-p256", "ES256", ""},
 		{`ca_key_type = "EC-P384"`, "ec-p384", "ES384", ""},
 		{`ca_key_type = "rsa-2048"`, "ec-p256", "RS256", "ca"},
 		{`ca_key_type = "ml-dsa-65"`, "ml-dsa-65", "ML-DSA-65", ""},
 		{`ca_key_type = "ml-dsa-87"`, "ml-dsa-65", "ML-DSA-65", "ca jwt"},
-		{`jwt_key_type = "ec-p256"`, "ec-p384", "ES256", "ca"},
+		{`jwt_key_type = "ec-p384"`, "ec-p256", "ES384", "ca"},
 		{`ca_key_type = "ec-p256" jwt_key_type = "rsa-4096"`, "ec-p256", "RS256", "jwt"},
 		{`ca_key_type = "ec-p256" jwt_key_type = "later"`, "ec-p256", "ES256", "jwt"},
 	} {
@@ -104,7 +104,7 @@ func TestKeyTypes(t *testing.T) {
 	}
 
 	for theirs, want := range map[string]string{
-		"": "ec-p384", "ec-p256": "ec-p256", "ml-dsa-65": "ml-dsa-65", "ml-dsa-44": "ml-dsa-65", "rsa-4096": "rsa-2048",
+		"": "ec-p256", "ec-p384": "ec-p384", "ml-dsa-65": "ml-dsa-65", "ml-dsa-44": "ml-dsa-65", "rsa-4096": "rsa-2048",
 	} {
 		text, noted := keyNotes(t, agentWith(fmt.Sprintf("workload_x509_svid_key_type = %q", theirs), ""))
 		got, err := config.ParseAgent("f", text)
