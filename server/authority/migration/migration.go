@@ -89,7 +89,7 @@ func (s *Service) credential(ctx context.Context, m *identity.Migration) (*tls.C
 	s.mu.Lock()
 	svid, authority, renewAt := s.svid, s.authority, s.renewAt
 	s.mu.Unlock()
-	now, active := s.cfg.Now(), s.activeRoot()
+	now, active := s.cfg.Now(), s.active(identity.AuthorityX509)
 	if svid != nil && now.Before(renewAt) && (authority == active.ID || lacks(m, active)) {
 		return svid, nil
 	}

@@ -1,6 +1,7 @@
 package migration
 
 import (
+	"cmp"
 	"context"
 	"crypto/x509"
 	"encoding/hex"
@@ -92,6 +93,9 @@ func (s *Service) status(m *identity.Migration, u *usage, problem error, now tim
 	}
 	if held := m.HeldBack(); len(held) > 0 {
 		out.Notes = append(out.Notes, heldBack(held)+". To change that, "+publishHeldBack)
+	}
+	if note := s.otherJWTAlgorithm(m); note != "" {
+		out.Notes = append(out.Notes, note+". Before you move a node, "+matchJWTAlgorithm)
 	}
 	out.RefusedIds = slices.Concat(m.EntryAdmins, m.ConfiguredAdmins)
 	if problem != nil {
@@ -223,6 +227,9 @@ func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 	if held := m.HeldBack(); len(held) > 0 {
 		add(checks.Warning, heldBack(held), publishHeldBack)
 	}
+	if note := s.otherJWTAlgorithm(m); note != "" {
+		add(checks.Warning, note, matchJWTAlgorithm)
+	}
 	_, ignored, err := s.checkLink(ctx, m)
 	for _, note := range ignored {
 		add(checks.Warning, note,
@@ -244,6 +251,26 @@ const publishHeldBack = "make sure that every such program accepts ML-DSA keys (
 func heldBack(keys []string) string {
 	return fmt.Sprintf("this cluster holds %s of SPIRE back from JWKS and bundle maps, so programs that read those "+
 		"cannot verify SVIDs that are signed with ML-DSA", prose.Count(len(keys), "ML-DSA key", "ML-DSA keys"))
+}
+
+const matchJWTAlgorithm = "make sure that your services accept both algorithms, or change this cluster's to " +
+	"SPIRE's (docs/operate/algorithms.md)"
+
+// otherJWTAlgorithm describes our tokens' algorithm if none of SPIRE's keys has it, and otherwise returns "". The
+// import cannot know this, because SPIRE's default depends on its release.
+func (s *Service) otherJWTAlgorithm(m *identity.Migration) string {
+	ours, theirs := s.active(identity.AuthorityJWT).Algorithm().JWT(), ""
+	for _, k := range m.JWT {
+		algorithm := identity.AlgorithmOfPKIX(k.PublicKey)
+		if theirs = cmp.Or(algorithm.JWT(), string(algorithm)); theirs == ours {
+			return ""
+		}
+	}
+	if ours == "" || theirs == "" {
+		return ""
+	}
+	return fmt.Sprintf("SPIRE signs JWT-SVIDs with %s, but this cluster signs them with %s. A service that allows "+
+		"only SPIRE's algorithm rejects the tokens of moved nodes", theirs, ours)
 }
 
 // reason returns an error's text without the name of its kind.

@@ -160,17 +160,17 @@ func (s *Service) asAdmin(ctx context.Context, m *identity.Migration, call func(
 		return err
 	}
 	defer c.Close()
-	if err = call(c); errors.Is(err, errCall) && lacks(m, s.activeRoot()) {
+	if err = call(c); errors.Is(err, errCall) && lacks(m, s.active(identity.AuthorityX509)) {
 		return fmt.Errorf("%w. SPIRE may not have this cluster's root certificate in its bundle. Repeat "+
 			"\"countersign migrate spire start\" to add it", err)
 	}
 	return err
 }
 
-// activeRoot returns the X.509 authority that signs, or an empty one.
-func (s *Service) activeRoot() *identity.Authority {
+// active returns the authority of a kind that signs, or an empty one.
+func (s *Service) active(kind identity.AuthorityKind) *identity.Authority {
 	for _, a := range s.cfg.Store.Authorities() {
-		if a.Kind == identity.AuthorityX509 && a.State == identity.AuthorityActive {
+		if a.Kind == kind && a.State == identity.AuthorityActive {
 			return &a
 		}
 	}
