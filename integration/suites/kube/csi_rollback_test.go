@@ -109,6 +109,13 @@ func (n *upgradedNode) startPod(account string) runningPod {
 	return runningPod{p, &container}
 }
 
+// wantServed waits until the pod gets a new JWT-SVID. The test's SVIDs last only seconds, so a slow restart can outlast
+// them. The agent then answers Unavailable until it has renewed them.
+func (n *upgradedNode) wantServed(p runningPod, audience string) {
+	n.T.Helper()
+	n.Eventually("a JWT-SVID for "+audience, func() error { return p.container.jwt(audience) })
+}
+
 // exposed lists the files and links that a container sees if it mounts the socket's directory.
 func (n *upgradedNode) exposed() (files []string) {
 	n.T.Helper()
@@ -153,7 +160,7 @@ func TestCSIUpgradeAndRollback(t *testing.T) {
 
 	n.crashInto(n.today)
 	for _, p := range pods {
-		n.must(p.container.jwt("upgraded-again"))
+		n.wantServed(p, "upgraded-again")
 	}
 	n.wantOnlyVolumesExposed(0)
 }
@@ -180,14 +187,14 @@ func TestCSIUpgradeWithFormerPaths(t *testing.T) {
 	n.keepFormerPaths()
 	n.crashInto(n.today)
 	for _, p := range pods {
-		n.must(p.container.jwt("former-paths-again"))
+		n.wantServed(p, "former-paths-again")
 	}
 
 	t.Log("The end of the pods empties the socket's directory.")
 	n.settings = defaults
 	n.crashInto(n.today)
 	for _, p := range pods {
-		n.must(p.container.jwt("defaults-again"))
+		n.wantServed(p, "defaults-again")
 		n.must(p.volume.unpublish())
 	}
 	n.crashInto(n.today)
