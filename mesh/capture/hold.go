@@ -97,7 +97,7 @@ func holdChains(r *request, queue expr.Any) []chain {
 		change(unix.NFT_DYNSET_OP_ADD), noVerdict, {queue},
 	})
 	// A packet that bypasses the queue skips the rest of its chain.
-	afterHold := nftables.ChainPriorityRef(*nftables.ChainPriorityFilter + 1)
+	afterHold := new(*nftables.ChainPriorityFilter + 1)
 	return []chain{
 		{"hold", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityFilter, rules},
 		{"refuse_dead", nftables.ChainTypeFilter, nftables.ChainHookInput, afterHold, [][]step{
