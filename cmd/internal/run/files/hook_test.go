@@ -95,7 +95,12 @@ func TestSignalGoesOnlyToAProcessFromBeforeTheChangeAndThePIDFile(t *testing.T) 
 		"was written before the clock was set back": time.Now().Add(time.Hour),
 	} {
 		must(t, os.Chtimes(h.PIDFile, time.Time{}, date))
-		if err := h.sendSignal(changeNow()); !h.findsNobody(err) {
+		must(t, os.Rename(h.PIDFile, h.PIDFile+".hidden")) // as on a file system that is mounted late
+		r := newReloader([]Hook{h}, nil, nil, 0)
+		r.datePIDFiles()
+		r.changed(0)
+		must(t, os.Rename(h.PIDFile+".hidden", h.PIDFile))
+		if err := h.sendSignal(r.last); !h.findsNobody(err) {
 			t.Errorf("got %v for a PID file that %s, want the process to be a stranger", err, why)
 		}
 	}

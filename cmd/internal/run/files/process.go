@@ -27,7 +27,7 @@ type change struct {
 // both directions. So each write is converted to an uptime once, as soon as it is seen, and no later jump changes that.
 type pidFiles struct {
 	mu   sync.Mutex
-	seen map[string]lastWrite // by path; a missing file has the zero value
+	seen map[string]lastWrite // by path
 }
 
 type lastWrite struct {
@@ -53,7 +53,7 @@ func (p *pidFiles) writtenAt(path string, modified time.Time) time.Duration {
 	age := time.Since(modified)
 	last = lastWrite{modified: modified}
 	// A date in the future says nothing about a file's age, unless we have just seen the file change.
-	if !modified.IsZero() && (watched || age > -precision) {
+	if watched || age > -precision {
 		last.uptime = uptime() - max(age, 0) + precision
 	}
 	p.seen[path] = last

@@ -41,11 +41,8 @@ func (r *reloader) datePIDFiles() {
 		if h.PIDFile == "" {
 			continue
 		}
-		switch info, err := os.Stat(h.PIDFile); {
-		case err == nil:
+		if info, err := os.Stat(h.PIDFile); err == nil {
 			r.last.pidFiles.writtenAt(h.PIDFile, info.ModTime())
-		case errors.Is(err, os.ErrNotExist):
-			r.last.pidFiles.writtenAt(h.PIDFile, time.Time{})
 		}
 	}
 }
