@@ -217,7 +217,22 @@ func TestRsyslog(t *testing.T) {
 	dir, cert := filepath.Join(t.TempDir(), "audit"), r.certificate(r.ca, r.key)
 	l, stop = r.log(dir, false, cert)
 	waitFor(t, "it is ready", func() bool { return l.Ready() == nil })
+	// Degraded alone does not show that the collector is back, because the log may not have noticed the outage yet.
+	catchUp := func(name string) {
+		marker := event
+		marker.Subjects = []string{"spiffe://example.org/" + name}
+		if err := l.Record(t.Context(), marker); err != nil {
+			t.Fatal(err)
+		}
+		waitFor(t, "the collector has caught up", func() bool {
+			raw, err := os.ReadFile(filepath.Join(r.dir, "records"))
+			return err == nil && bytes.Contains(raw, []byte(marker.Subjects[0])) && len(l.Degraded()) == 0
+		})
+	}
 	for round := range 3 {
+		// The collector confirms the first records of a connection when it has read them, and stores them later. No
+		// sender can know of a kill between those two steps, so the kill comes after them.
+		catchUp(fmt.Sprint("before-outage-", round))
 		for i := range 30 {
 			if err := l.Record(t.Context(), slices.Repeat([]audit.Event{event}, 10)...); err != nil {
 				t.Fatal(err)
@@ -234,15 +249,7 @@ func TestRsyslog(t *testing.T) {
 		r.start(root)
 	}
 	// A log that stops does not wait for a collector that is still starting, and leaves its backlog to the next run.
-	// Degraded alone does not show that the collector is back, because the log may not have noticed the outage yet.
-	event.Subjects = []string{"spiffe://example.org/after-the-outages"}
-	if err := l.Record(t.Context(), event); err != nil {
-		t.Fatal(err)
-	}
-	waitFor(t, "the collector has caught up", func() bool {
-		raw, err := os.ReadFile(filepath.Join(r.dir, "records"))
-		return err == nil && bytes.Contains(raw, []byte(event.Subjects[0])) && len(l.Degraded()) == 0
-	})
+	catchUp("after-the-outages")
 	stop()
 	mine, err := audit.VerifyDir(dir, audit.VerifyConfig{})
 	if err != nil {
@@ -250,6 +257,7 @@ func TestRsyslog(t *testing.T) {
 	}
 	waitFor(t, "the collector has the last record", func() bool { return r.report().Last == mine.Last })
 	if rep := r.report(); rep.First != 1 || rep.Records != mine.Records || len(rep.Faults) > 0 {
-		t.Errorf("the collector has %d of %d records: %v", rep.Records, mine.Records, rep.Faults)
+		t.Errorf("the collector has %d of %d records, starting at %d: %v",
+			rep.Records, mine.Records, rep.First, rep.Faults)
 	}
 }
