@@ -89,7 +89,7 @@ func NewCompanyPKI(t *testing.T) *CompanyPKI {
 // Replace makes everything anew, and puts the files in place one by one, each whole.
 func (p *CompanyPKI) Replace() {
 	p.t.Helper()
-	p.Root, p.rootKey = p.sign("Root", -1, 24*time.Hour, nil, nil)
+	p.Root, p.rootKey = p.sign("Root", -1, 25*time.Hour, nil, nil) // it outlasts intermediates that are signed later
 	p.Renew(24 * time.Hour)
 }
 
