@@ -36,6 +36,10 @@ const (
 // identity.OwnRootsKey. They are only hints, because that caller verifies every member.
 const MembersKey = "countersign-members-bin"
 
+// PartialKey is the gRPC header in which an agent says that a stream of the Workload API answers to selectors that may
+// be incomplete. Its value is the same for as long as those selectors are.
+const PartialKey = "countersign-partial"
+
 // RequestIDKey is the gRPC trailer that tells a caller the ID of its call, by which operators find its records.
 const RequestIDKey = "countersign-request"
 

@@ -38,7 +38,9 @@ import (
 	"fmt"
 	"log/slog"
 	"path/filepath"
+	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	lru "github.com/hashicorp/golang-lru/v2"
@@ -108,6 +110,9 @@ type Workload struct {
 	// Unanswered is set if a name is identity.UnknownName because the name service has failed, and not because it knows
 	// none. It wraps identity.ErrUnavailable.
 	Unanswered error
+	// Partial is set if the caller may have a selector that the agent could not find, as in an outage of LDAP. An
+	// identity that the caller then lacks need not have been withdrawn.
+	Partial bool
 }
 
 // Wipe zeroes the token and drops it. The rest of the Workload remains good.
@@ -257,6 +262,10 @@ func (a *Attestor) collect(ctx context.Context, p *Peer) (*Workload, error) {
 	}
 	w.Evidence.Selectors = identity.SortSelectors(selectors)
 	w.Key = workloadKey(w)
+
+	lacksHash := a.cfg.SHA256 && seen.sha256 == ""
+	lostPath := seen.path == "" && strings.HasSuffix(path, deletedMark)
+	w.Partial = lacksHash || lostPath || slices.ContainsFunc(selectors, identity.Selector.IsUnknown)
 	return w, nil
 }
 

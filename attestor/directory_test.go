@@ -45,6 +45,9 @@ func TestNamesFromADirectory(t *testing.T) {
 		if isUnanswered := errors.Is(w.Unanswered, identity.ErrUnavailable); isUnanswered != (p == waiting) {
 			t.Errorf("%s: Unanswered = %v, want one only if the process never got an answer", what, w.Unanswered)
 		}
+		if w.Partial != (want == identity.UnknownName) {
+			t.Errorf("%s: Partial = %t, want it only with an unknown name", what, w.Partial)
+		}
 		if !slices.Equal(got, wanted) {
 			t.Errorf("%s: names = %q, want %q", what, got, wanted)
 		}

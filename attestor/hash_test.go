@@ -91,4 +91,7 @@ func TestAttestTooLargeToHash(t *testing.T) {
 			t.Errorf("got %s", s)
 		}
 	}
+	if !w.Partial {
+		t.Error("the selectors do not count as partial")
+	}
 }

@@ -107,6 +107,22 @@ func TestProgramReplaced(t *testing.T) {
 	}
 }
 
+func TestSelectorsArePartialIfTheProgramWasRemovedBeforeItsAttestation(t *testing.T) {
+	app := copyBinary(t, filepath.Join(t.TempDir(), "app"))
+	c := startCaller(t, callerOptions{binary: app})
+	if attest(t, newAttestor(t, Config{Locate: at(Place{})}), c.peer()).Partial {
+		t.Error("the selectors are partial while the program is in place")
+	}
+
+	if err := os.Remove(app); err != nil {
+		t.Fatal(err)
+	}
+	c.connect()
+	if w := attest(t, newAttestor(t, Config{Locate: at(Place{})}), c.peer()); !w.Partial {
+		t.Errorf("for a new agent, the selectors %v are not partial", w.Evidence.Selectors)
+	}
+}
+
 // A process that executes another file becomes another program.
 func TestProgramExecuted(t *testing.T) {
 	a := newAttestor(t, Config{Locate: at(Place{})})

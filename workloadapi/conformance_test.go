@@ -20,6 +20,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/api/errcode"
+	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 )
 
@@ -328,6 +329,25 @@ func TestDecidedDenialKeepsItsMark(t *testing.T) {
 		wantCode(t, err, codes.PermissionDenied)
 		if got := errors.Is(api.FromStatus(err), errcode.ErrDecided); got != want {
 			t.Errorf("%s: the denial has the mark: %t, want %t", name, got, want)
+		}
+	}
+}
+
+func TestAnswerAndDenialNamePartialSelectors(t *testing.T) {
+	f := start(t)
+	f.attestor.do = func(_ context.Context, name string) (*attestor.Workload, error) {
+		return &attestor.Workload{Key: name, Partial: name != "whole"}, nil
+	}
+	f.source.set("whole", f.d.update(f.d.svid("/whole", "")))
+
+	for name, want := range map[string]string{"web": "web", "denied": "denied", "whole": ""} {
+		stream := f.x509(name)
+		if _, err := stream.Recv(); (err != nil) != (name == "denied") {
+			t.Errorf("%s: Recv = %v, want an error only for the caller without an identity", name, err)
+		}
+		header, err := stream.Header()
+		if got := strings.Join(header.Get(api.PartialKey), ","); err != nil || got != want {
+			t.Errorf("%s: the header is %q (%v), want %q", name, got, err, want)
 		}
 	}
 }

@@ -80,7 +80,7 @@ func watch[T any](s *Server, call context.Context, source func(context.Context, 
 		return err
 	}
 	first := true
-	err = source(ctx, attest, func(u T) error {
+	err = source(ctx, reportPartial(call, attest), func(u T) error {
 		if !hasIdentity(u) {
 			return errNoIdentity()
 		}
@@ -103,6 +103,18 @@ func watch[T any](s *Server, call context.Context, source func(context.Context, 
 		return fmt.Errorf("%w: the agent closed the stream of updates. Try again", identity.ErrUnavailable)
 	}
 	return sourceError{err}
+}
+
+// reportPartial makes attest give the call the header api.PartialKey, if that applies.
+func reportPartial(call context.Context, attest attestor.Func) attestor.Func {
+	return func(ctx context.Context) (*attestor.Workload, error) {
+		w, err := attest(ctx)
+		if w != nil && w.Partial {
+			// This fails at a renewal, when the header has been sent. Other selectors would end the stream then.
+			_ = grpc.SetHeader(call, metadata.Pairs(api.PartialKey, w.Key))
+		}
+		return w, err
+	}
 }
 
 // sourceError marks the error of a call that reached the Source, and so may have caused work at a member.

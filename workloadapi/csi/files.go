@@ -271,7 +271,7 @@ func (k *keeper) x509Files(u *identity.Update, keyMode os.FileMode) ([]files.Fil
 			"(expected a private key, certificate chain and trust bundle)", svid.ID)
 	}
 	if k.v.Layout == files.SPIFFELayout {
-		return k.dir.CredentialFolder(svid, u.Bundles, keyMode)
+		return k.dir.CredentialFolder(svid, u.Bundles, keyMode, true) // members never answer to a part of a pod's facts
 	}
 
 	names := k.v.Names.orDefaults()

@@ -37,8 +37,9 @@ const (
 // A trust bundle that is in the directory but not in bundles becomes empty (section 2.3). Its name is read from the
 // disk, so a federation that has ended while this process was stopped counts too. The agent also leaves out a bundle
 // whose roots have all expired, as in a long outage of the partner. That is no decision, so such a file is removed.
+// The same happens to every missing bundle unless isComplete says that only a decision or its expiry can be the cause.
 func (d *Directory) CredentialFolder(svid *identity.X509SVID, bundles map[spiffeid.TrustDomain]*identity.Bundle,
-	mode fs.FileMode) ([]File, error) {
+	mode fs.FileMode, isComplete bool) ([]File, error) {
 	td := svid.ID.TrustDomain()
 	own := bundles[td]
 	if own == nil || len(own.X509) == 0 { // an incomplete answer is no decision, so it must empty nothing
@@ -65,10 +66,10 @@ func (d *Directory) CredentialFolder(svid *identity.X509SVID, bundles map[spiffe
 		if roots[name] != nil {
 			continue
 		}
-		if d.IsUnexpired(name) {
+		if isComplete && d.IsUnexpired(name) {
 			roots[name] = nil
 		} else if err := d.Withdraw(name); err != nil {
-			return nil, fmt.Errorf("removing the expired trust bundle %s: %w", name, err)
+			return nil, fmt.Errorf("removing the trust bundle %s: %w", name, err)
 		}
 	}
 

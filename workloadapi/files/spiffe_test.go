@@ -45,7 +45,7 @@ func credentialFolder(d *Directory, key, chain string, trusted roots) ([]File, e
 		ID:  spiffeid.RequireFromString("spiffe://example.org/web"),
 		Key: []byte(key), Chain: bytes.Fields([]byte(chain)),
 	}
-	return d.CredentialFolder(svid, bundles, 0o600)
+	return d.CredentialFolder(svid, bundles, 0o600, true)
 }
 
 func deliver(t *testing.T, d *Directory, key, chain string, trusted roots) {
@@ -260,7 +260,7 @@ func TestDeliverySection23IncompleteAnswerIsNoRedaction(t *testing.T) {
 func TestOwnTrustDomainMustFitIntoAFileName(t *testing.T) {
 	td := spiffeid.RequireTrustDomainFromString(strings.Repeat("a", 222))
 	_, err := (&Directory{Path: t.TempDir()}).CredentialFolder(&identity.X509SVID{ID: td.ID()},
-		map[spiffeid.TrustDomain]*identity.Bundle{td: {X509: [][]byte{[]byte("root")}}}, 0o600)
+		map[spiffeid.TrustDomain]*identity.Bundle{td: {X509: [][]byte{[]byte("root")}}}, 0o600, true)
 	if !errors.Is(err, identity.ErrInvalid) {
 		t.Errorf("got %v, want an error about the name", err)
 	}

@@ -57,7 +57,7 @@ is YAML, as in docs/consumers/files.md, or spiffe-helper's configuration file.`,
 			log := cli.Logger(cmd.ErrOrStderr(), config.Log{Level: c.LogLevel})
 			return w.connect(ctx, func(client *workloadapi.Client) error {
 				return runfiles.Run(ctx, c, client, ownNotifier(log), reports, log)
-			}, api.JSONRootsOnly())
+			}, api.JSONRootsOnly(), runfiles.WithHeaders())
 		},
 	}
 	cmd.Flags().StringVarP(&path, "config", "c", "", "the configuration file")

@@ -61,6 +61,7 @@ type keeper struct {
 	backoff  retry.Backoff            // for a plan that has an error
 	dirty    bool                     // a directory has changed, and the reloader has not been told
 	id       spiffeid.ID              // of the files that were last written
+	partial  string                   // likewise, from their material
 	reported *workloadapi.X509Context // the last answer that went to folder.written
 
 	mu       sync.Mutex
@@ -333,7 +334,7 @@ func (k *keeper) write() error {
 	}
 
 	from := k.plan.from
-	k.id = from.svid.ID
+	k.id, k.partial = from.svid.ID, from.partial
 	if k.written != nil && k.reported != from.answer {
 		k.reported = from.answer
 		k.written(from.answer)

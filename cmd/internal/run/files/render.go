@@ -38,6 +38,7 @@ type material struct {
 	jwt    *jwtbundle.Set
 	// jsonRoots is x509 without the roots that are held back from bundle maps.
 	jsonRoots *x509bundle.Set
+	partial   string // see api.PartialKey; empty if the agent has found all selectors
 }
 
 // content is a file's bytes.

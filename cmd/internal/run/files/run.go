@@ -18,6 +18,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
 	"github.com/spiffe/go-spiffe/v2/svid/jwtsvid"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -33,6 +34,7 @@ import (
 
 // Client is the Workload API. The watches MUST reconnect by themselves, and return when their context ends.
 type Client interface {
+	// WatchX509Context MUST use WithHeaders if a folder has the layout spiffe.
 	WatchX509Context(context.Context, workloadapi.X509ContextWatcher) error
 	// WatchX509Bundles MUST ask with api.JSONRootsOnly.
 	WatchX509Bundles(context.Context, workloadapi.X509BundleWatcher) error
@@ -99,8 +101,10 @@ func (r *runner) run(ctx context.Context) error {
 	if !r.Once {
 		background.Go(func() { r.notifier.Watch(ctx, r.written, r.problems) })
 	}
-	background.Go(func() { stop(errors.Join(errGaveUp, r.feed.client.WatchX509Context(ctx, r.feed))) })
-	if slices.ContainsFunc(r.Folders, func(d folder) bool { return d.needsJWTBundles() || d.hasTokens() && !r.Once }) {
+	withFeed := context.WithValue(ctx, feedKey{}, r.feed)
+	background.Go(func() { stop(errors.Join(errGaveUp, r.feed.client.WatchX509Context(withFeed, r.feed))) })
+	watchesJWTBundles := func(d folder) bool { return d.needsJWTBundles() || (d.hasTokens() && !r.Once) }
+	if slices.ContainsFunc(r.Folders, watchesJWTBundles) {
 		background.Go(func() { stop(errors.Join(errGaveUp, r.feed.client.WatchJWTBundles(ctx, r.feed))) })
 	}
 	if slices.ContainsFunc(r.Folders, func(d folder) bool { return d.hasBundleMap() }) {
@@ -209,12 +213,14 @@ type feed struct {
 	client Client
 	log    *slog.Logger
 	wake   []retry.Signal
+	stream grpc.ClientStream // of WatchX509Context, whose goroutine owns it; may be nil
 
 	mu        sync.Mutex
 	x509      *workloadapi.X509Context // nil before the first answer, and after a denial
 	jwt       *jwtbundle.Set
 	jsonRoots *x509bundle.Set
-	err       error // why x509 is nil
+	err       error  // why x509 is nil
+	partial   string // the header api.PartialKey of x509 or of the denial
 }
 
 func (f *feed) change(apply func()) {
@@ -226,14 +232,18 @@ func (f *feed) change(apply func()) {
 	}
 }
 
-func (f *feed) OnX509ContextUpdate(x *workloadapi.X509Context) { f.change(func() { f.x509 = x }) }
-func (f *feed) OnJWTBundlesUpdate(s *jwtbundle.Set)            { f.change(func() { f.jwt = s }) }
-func (f *feed) OnX509BundlesUpdate(s *x509bundle.Set)          { f.change(func() { f.jsonRoots = s }) }
+func (f *feed) OnX509ContextUpdate(x *workloadapi.X509Context) {
+	f.change(func() { f.x509, f.partial = x, partialOf(f.stream) })
+}
+
+func (f *feed) OnJWTBundlesUpdate(s *jwtbundle.Set)   { f.change(func() { f.jwt = s }) }
+func (f *feed) OnX509BundlesUpdate(s *x509bundle.Set) { f.change(func() { f.jsonRoots = s }) }
 
 // OnX509ContextWatchError tells a denial from an agent that is away. Only a denial ends the identity.
 func (f *feed) OnX509ContextWatchError(err error) {
 	if status.Code(err) == codes.PermissionDenied {
-		f.change(func() { f.x509, f.err = nil, fmt.Errorf("%w: %w", errEnded, api.FromStatus(err)) })
+		denial := fmt.Errorf("%w: %w", errEnded, api.FromStatus(err))
+		f.change(func() { f.x509, f.err, f.partial = nil, denial, partialOf(f.stream) })
 	} else if f.report(err) {
 		f.change(func() { f.err = fmt.Errorf("%w: %w", errWaiting, api.FromStatus(err)) })
 	}
@@ -256,12 +266,15 @@ func (f *feed) material(d *folder) (material, error) {
 	defer f.mu.Unlock()
 	switch {
 	case f.x509 == nil && f.err != nil:
-		return material{}, f.err
+		return material{partial: f.partial}, f.err
 	case f.x509 != nil:
 		svid, err := d.choose(f.x509.SVIDs)
 		waits := (f.jwt == nil && d.needsJWTBundles()) || (f.jsonRoots == nil && d.hasBundleMap())
 		if err != nil || !waits {
-			return material{answer: f.x509, svid: svid, x509: f.x509.Bundles, jwt: f.jwt, jsonRoots: f.jsonRoots}, err
+			return material{
+				answer: f.x509, svid: svid, x509: f.x509.Bundles, jwt: f.jwt, jsonRoots: f.jsonRoots,
+				partial: f.partial,
+			}, err
 		}
 	}
 	return material{}, fmt.Errorf("%w: %w", identity.ErrUnavailable, errWaiting)

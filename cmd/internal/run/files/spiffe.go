@@ -1,13 +1,17 @@
 package files
 
 import (
+	"cmp"
+	"context"
 	"crypto/x509"
 	"errors"
 	"fmt"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"google.golang.org/grpc"
 
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/workloadapi/files"
@@ -42,7 +46,7 @@ func (k *keeper) planSPIFFE(p *plan) error {
 	}
 
 	credential := &identity.X509SVID{ID: svid.ID, Key: key, Chain: rawOf(svid.Certificates)}
-	list, err := k.dirs[0].CredentialFolder(credential, bundles, k.Files[0].mode)
+	list, err := k.dirs[0].CredentialFolder(credential, bundles, k.Files[0].mode, k.showsDecisions(p.from))
 	if err != nil {
 		return fmt.Errorf("%w: %w", errWriting, err)
 	}
@@ -64,13 +68,42 @@ func rawOf(certs []*x509.Certificate) (raw [][]byte) {
 // answer with other SVIDs gives no reason for the missing one. It counts only while that SVID is valid, because the
 // agent also leaves out one that has expired.
 func (k *keeper) isWithdrawn(m material, err error) bool {
-	if !errors.Is(err, errEnded) {
+	if !errors.Is(err, errEnded) || !k.showsDecisions(m) {
 		return false
 	}
 	if m.answer == nil {
 		return errors.Is(err, errcode.ErrDecided)
 	}
 	return time.Now().Before(k.plan.endsAt) || k.dirs[0].IsUnexpired(files.CredentialBundle)
+}
+
+// showsDecisions reports whether a decision can be told from what m lacks. If the agent has not found all selectors, as
+// after a start during an outage of LDAP, an entry may simply fail to match. Some processes never have them all, such
+// as those of a user without a name. So such an answer counts only if the files were written for the same selectors.
+func (k *keeper) showsDecisions(m material) bool { return m.partial == "" || m.partial == k.partial }
+
+// feedKey is the context key by which WithHeaders finds the feed.
+type feedKey struct{}
+
+// WithHeaders lets Run read the header of its stream of X.509-SVIDs, which go-spiffe does not pass on.
+func WithHeaders() grpc.DialOption {
+	return grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn,
+		method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+		stream, err := open(ctx, desc, conn, method, opts...)
+		if f, ok := ctx.Value(feedKey{}).(*feed); ok {
+			f.stream = stream
+		}
+		return stream, err
+	})
+}
+
+// partialOf returns the header api.PartialKey, or "". It does not block once the stream has answered or ended.
+func partialOf(stream grpc.ClientStream) string {
+	if stream == nil {
+		return ""
+	}
+	header, _ := stream.Header() // the watch reports the stream's errors
+	return cmp.Or(header.Get(api.PartialKey)...)
 }
 
 // redact empties the files, and has the program read them again.

@@ -3,6 +3,8 @@ package files
 // These tests name the sections of "SPIFFE Filesystem Delivery". workloadapi/files tests the contents of the files.
 
 import (
+	"cmp"
+	"context"
 	"crypto"
 	"crypto/rand"
 	"crypto/rsa"
@@ -11,6 +13,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -19,8 +22,11 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/api/errcode"
@@ -146,6 +152,95 @@ func TestDeliverySection23MissingSVIDIsADecisionOnlyWhileValid(t *testing.T) {
 			r.dropWeb()
 			r.wantFilled(fmt.Sprintf("without an SVID that had %v left (restart: %t)", left, restarts), want...)
 		}
+	}
+}
+
+// partialStream is a stream whose header names partial selectors.
+type partialStream struct {
+	grpc.ClientStream
+	selectors string
+}
+
+func (s partialStream) Header() (metadata.MD, error) {
+	return metadata.Pairs(api.PartialKey, s.selectors), nil
+}
+
+func TestDeliverySection23PartialSelectorsShowOnlyLaterDecisions(t *testing.T) {
+	all := []string{files.CredentialBundle, ownBundle, partnerBundle}
+	for name, lose := range map[string]func(*rig){"denial": (*rig).decideAgainst, "missing SVID": (*rig).dropWeb} {
+		t.Run(name, func(t *testing.T) {
+			r := folderRig(t, "layout: spiffe, hint: web")
+			answer := func(stream grpc.ClientStream, loses bool) {
+				r.feed.stream = stream
+				r.issue(ecKey(), "partner.test")
+				if loses {
+					lose(r)
+				}
+			}
+			outage, nameless := partialStream{selectors: "outage"}, partialStream{selectors: "nameless"}
+
+			answer(nil, false)
+			r.wantFilled("at first", all...)
+			answer(outage, true)
+			r.wantFilled("after the agent has started in an outage", all...)
+
+			old := r.keepers[0]
+			old.dirs[0].Unlock()
+			r.keepers[0] = newKeeper(old.folder, r.feed, old.log, old.interval)
+			r.wantFilled("after this command has started in the outage", all...)
+			answer(nil, true)
+			r.wantFilled("without the identity after the outage")
+
+			answer(nameless, false)
+			r.wantFilled("for a process whose group has no name", all...)
+			answer(outage, true)
+			r.wantFilled("when the name of its user is unknown too", all...)
+			answer(nameless, true)
+			r.wantFilled("after its loss with the same selectors")
+		})
+	}
+}
+
+func TestDeliverySection23PartialSelectorsEndNoFederation(t *testing.T) {
+	r := folderRig(t, "layout: spiffe")
+	r.issue(ecKey(), "partner.test")
+	must(t, r.keepers[0].update(t.Context()))
+
+	r.feed.stream = partialStream{selectors: "outage"}
+	for range 2 { // a renewal shows no decision either
+		r.issue(ecKey())
+		must(t, r.keepers[0].update(t.Context()))
+		if _, err := os.Stat(filepath.Join(r.dir, partnerBundle)); !errors.Is(err, os.ErrNotExist) {
+			t.Errorf("looking for the partner's bundle gives %v, want it to be removed and not empty", err)
+		}
+	}
+
+	r.issue(ecKey(), "partner.test")
+	r.wantFilled("after a new federation", files.CredentialBundle, ownBundle, partnerBundle)
+	r.issue(ecKey())
+	r.wantFilled("after its end with the same selectors", files.CredentialBundle, ownBundle)
+}
+
+func TestDenialBringsItsHeaderThroughTheClient(t *testing.T) {
+	l := bufconn.Listen(1 << 16)
+	agent := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		err := stream.SetHeader(metadata.Pairs(api.PartialKey, "outage"))
+		return cmp.Or(err, api.ToStatus(identity.ErrDenied))
+	}))
+	go func() { _ = agent.Serve(l) }()
+	t.Cleanup(agent.Stop)
+	dial := func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }
+	client, err := workloadapi.New(t.Context(),
+		workloadapi.WithAddr("unix:///unused"), workloadapi.WithDialOptions(grpc.WithContextDialer(dial), WithHeaders()))
+	must(t, err)
+	t.Cleanup(func() { client.Close() })
+
+	r := folderRig(t, "layout: spiffe")
+	r.feed.client = client
+	r.start()
+	r.untilHealth(503, "does not have the requested identity")
+	if m, _ := r.feed.material(r.keepers[0].folder); m.partial != "outage" {
+		t.Errorf("the denial has the header %q, want \"outage\"", m.partial)
 	}
 }
 
