@@ -91,7 +91,7 @@ func TestKubeClusterConfig(t *testing.T) {
 	if _, leftOut := translate(fmt.Sprintf(east, ""), `webhook_label = "a"`); len(leftOut) != 1 {
 		t.Errorf("of a notifier for webhooks, it reports %q", leftOut)
 	}
-	for _, clusters := range []string{"", fmt.Sprintf(east, "stricter = true"), fmt.Sprintf(east, "") + " west = {}"} {
+	for _, clusters := range []string{fmt.Sprintf(east, "stricter = true"), fmt.Sprintf(east, "") + " west = {}"} {
 		if k, leftOut := translate(clusters, ""); k.Cluster != "" || len(leftOut) != 2 {
 			t.Errorf("%s: %+v, left out %q", clusters, k, leftOut)
 		}

@@ -2,6 +2,7 @@ package spire
 
 import (
 	"cmp"
+	"slices"
 	"strings"
 
 	"countersign.io/countersign/config/importer"
@@ -118,6 +119,11 @@ func (c *settings) kubeCluster(data importer.Section) {
 			"--no-default-id\"", why)
 	}
 	clusters := data.Sections("clusters")
+	hasSettings := func(s importer.Section) bool { return len(s.Keys()) > 0 }
+	if !hasSettings(data) && !slices.ContainsFunc(clusters, hasSettings) {
+		c.report.Note(data.Path, "it names no cluster, so it admits no agent and needs no translation")
+		return
+	}
 	if len(clusters) != 1 || len(clusters[0].Keys()) != 1 || c.out["kubernetes"] != nil {
 		leave("a member's configuration can describe only one Kubernetes cluster")
 		return

@@ -55,6 +55,21 @@ func TestLifetimeOfWITSVIDs(t *testing.T) {
 	}
 }
 
+func TestNodeAttestorWithoutAClusterLeavesNothingOut(t *testing.T) {
+	for settings, leftOut := range map[string]int{
+		``: 0, `clusters = {}`: 0, `clusters = []`: 0, `clusters = { "a" = {} "b" = {} }`: 1, `clusters_file = "f"`: 1,
+	} {
+		text, report, err := Config("f", fmt.Appendf(nil, `server { trust_domain = "example.org" }
+			plugins { NodeAttestor "k8s_psat" { plugin_data { %s } } }`, settings), Options{})
+		if err != nil {
+			t.Fatalf("importing %q failed with %v, want a report", settings, err)
+		}
+		if len(report.LeftOut) != leftOut || strings.Contains(string(text), "kubernetes") {
+			t.Errorf("%q gives %s without %v, want no cluster and %d left out", settings, text, report.LeftOut, leftOut)
+		}
+	}
+}
+
 // serverWith and agentWith return a valid file with more settings.
 func serverWith(settings string) []byte {
 	return fmt.Appendf(nil, `server { trust_domain = "example.org" %s } plugins {}`, settings)
