@@ -230,8 +230,8 @@ func TestDenialBringsItsHeaderThroughTheClient(t *testing.T) {
 	go func() { _ = agent.Serve(l) }()
 	t.Cleanup(agent.Stop)
 	dial := func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }
-	client, err := workloadapi.New(t.Context(),
-		workloadapi.WithAddr("unix:///unused"), workloadapi.WithDialOptions(grpc.WithContextDialer(dial), WithHeaders()))
+	client, err := workloadapi.New(t.Context(), workloadapi.WithAddr("unix:///unused"),
+		workloadapi.WithDialOptions(grpc.WithContextDialer(dial), WithHeaders()))
 	must(t, err)
 	t.Cleanup(func() { client.Close() })
 
