@@ -17,9 +17,9 @@ import (
 const (
 	// knownFor is how long a destination stays known after the last connection to it began.
 	knownFor = 10 * time.Minute
-	// acceptedFor is how long a destination cannot become dead after it has accepted a connection.
-	acceptedFor = 24 * time.Hour
-	maxKnown    = 1 << 14 // in each IP family; connections to further destinations are held
+	// deadFor is how long the outcome of a dial counts. The proxy dials again sooner while the agent is away.
+	deadFor  = 5 * time.Second
+	maxKnown = 1 << 14 // in each IP family; connections to further destinations are held
 
 	// The bits of the mark of a program's connection.
 	knownMark  = 1 << 22 // its destination is known
@@ -43,7 +43,7 @@ func destinationSets(loopback netip.Addr) (known, accepted, dead nftables.Set) {
 			Dynamic: true, HasTimeout: true, Timeout: timeout, Size: maxKnown,
 		}
 	}
-	return set(10, "known", knownFor), set(20, "accepted", acceptedFor), set(30, "dead", knownFor)
+	return set(10, "known", knownFor), set(20, "accepted", deadFor), set(30, "dead", deadFor)
 }
 
 // knownChains marks the connections to known destinations. Both chains see the address that the program dialled: the
@@ -58,10 +58,10 @@ func destinationSets(loopback netip.Addr) (known, accepted, dead nftables.Set) {
 // connection before the proxy can, or even before the proxy hears of it. It would otherwise keep a dead destination
 // known for ever.
 //
-// A destination is dead from the proxy's SYN until it accepts, which covers a refusal, an ICMP error and
-// silence. Nothing revives a dead destination while the agent is away, because the proxy then hears of no connect to
-// it. So a destination that has accepted a connection does not become dead, or the restart of a server could last as
-// long as the agent's outage. That includes a connection which the proxy has accepted without a verdict.
+// A destination is dead if the proxy has just dialled it, and no connection to it has just been accepted. That covers
+// a refusal, an ICMP error and silence. The proxy does not hear of a connect that the kernel refuses, so a destination
+// stays dead only while the proxy keeps dialling it in vain (Proxy.Redial). The dial for a connection that the proxy
+// has accepted makes nothing dead, so one failing pod cannot take its whole Service away.
 func knownChains(r *request) []chain {
 	var (
 		accept, _, _   = verdicts()

@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -217,28 +218,27 @@ func TestADeadDestinationIsRefusedWithoutTheAgent(t *testing.T) {
 			pod.want(programUser, f.far+port, want)
 		}
 	}
-
-	// Port 80 is down for a restart, and the ports 90 and 91 have never been up.
-	restarting := far.listen(programUser, ":80", func(c *net.TCPConn) { io.WriteString(c, "far\n") })
-	wantAll(":80", "out far")
-	restarting.Close()
-	for _, f := range families {
-		pod.want(mesh.ProxyUser, f.far+":80", "refused")
+	redial := func(port string) {
+		for _, f := range families {
+			predial(t.Context(), netip.AddrPort{}, netip.MustParseAddrPort(f.far+port))
+		}
 	}
-	for _, port := range []string{":80", ":90", ":91"} {
+
+	wantAll(":90", "refused")
+	agent.stop()
+	wantAll(":90", "refused")
+	for _, port := range []string{":90", ":91"} {
+		redial(port)
 		wantAll(port, "refused")
 	}
 
-	agent.stop()
-	far.greet("far", 80, 92)
-	wantAll(":80", "out far")
+	// The next redial finds a server that has started.
+	far.greet("far", 90, 92)
+	redial(":90")
+	wantAll(":90", "out far")
 	wantAll(":92", "out far")
-	for range 2 {
-		wantAll(":90", "refused")
-		wantAll(":91", "refused")
-	}
 
-	// A destination that first fails during the outage can still come up.
+	// The failure of a call that the proxy has accepted does not refuse the next call.
 	for _, f := range families {
 		if c, got := pod.open(net.Dialer{}, programUser, f.far+":93"); c == nil {
 			t.Fatalf("to %s:93: %q, want the proxy to accept", f.far, got)
@@ -250,11 +250,34 @@ func TestADeadDestinationIsRefusedWithoutTheAgent(t *testing.T) {
 	wantAll(":93", "out far")
 
 	pod.capture(validRequest())
-	queue := pod.openQueue(&agent)
-	wantAll(":90", "refused") // nobody serves the queue yet, as if the agent were frozen
+	queue := pod.openQueue(&agent) // nobody serves the queue yet, as if the agent were frozen
+	for _, f := range families {
+		pod.want(mesh.ProxyUser, f.far+":94", "refused")
+		pod.want(programUser, f.far+":94", "refused")
+	}
 	queue.Close()
 
 	go pod.openQueue(&agent).Serve(t.Context(), predial)
+	far.greet("far", 94)
+	wantAll(":94", "out far")
+}
+
+// A proxy of 0.11.0 does not redial, and neither does one that has restarted during the outage.
+func TestADeadDestinationIsReachedIfNobodyRedials(t *testing.T) {
+	t.Parallel()
+	pod, far := newPair(t)
+	pod.capture(validRequest())
+	pod.startProxy()
+	const address = "192.0.2.2:90"
+	pod.want(mesh.ProxyUser, address, "refused")
+	pod.want(programUser, address, "refused")
+
 	far.greet("far", 90)
-	wantAll(":90", "out far")
+	for end := time.Now().Add(patience); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
+		if c, _ := pod.open(net.Dialer{}, programUser, address); c != nil {
+			c.Close()
+			break
+		}
+	}
+	pod.want(programUser, address, "out far")
 }

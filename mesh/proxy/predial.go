@@ -43,6 +43,7 @@ type predials struct {
 	// passed has those whose SYN has gone on to the listener. The redirect may change the source port, and any
 	// connection to the same address will do.
 	passed map[netip.AddrPort][]*predial
+	failed []failedDial // oldest first
 }
 
 // Predial decides how a program's connect from one address to another ends, before the captured listener sees it. It
@@ -127,10 +128,9 @@ func (p *Proxy) runPredial(d *predial) error {
 			return nil
 		}
 	}
-	if d.socket, err = c.newSocket(p.life, d.to.String(), limits.DialTimeout); err == nil {
-		return nil
-	}
+	d.socket, err = c.newSocket(p.life, d.to.String(), limits.DialTimeout)
 	failure := connectError(err)
+	p.predials.noteDial(failedDial{d.to, c, now}, failure != nil)
 	if failure == nil {
 		return nil
 	}

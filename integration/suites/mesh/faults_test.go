@@ -13,6 +13,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/integration/node"
 	"countersign.io/countersign/internal/task/retry"
 )
 
@@ -86,9 +87,21 @@ func meshAgentAway(p *meshPlay, client *meshPod, load *harness.RunningPod) {
 	}
 	known := byHTTP("web.away")
 	client.reaches(known)
+	late := node.Beyond + ":7071"
+	connectFails := func() {
+		if _, err := client.try(byHTTP(late)); err == nil || !strings.Contains(err.Error(), "curl: (7)") {
+			p.T.Errorf("a call to a closed port: %v, want the connect to fail", err)
+		}
+	}
+	connectFails()
 	onNodesWith(`"yes"`)
 	_, err := p.N.WaitReady(p.Ctx, "countersign", agents, 0)
 	p.must(err)
+	// A client can go on to its next address for longer than the kernel remembers one dial. A new server is reached.
+	for end := time.Now().Add(10 * time.Second); time.Now().Before(end) && retry.Sleep(p.Ctx, time.Second); {
+		connectFails()
+	}
+	client.reaches(byHTTP(p.serveBeyondAt(late)))
 	// A new pod's program does not start before the mesh: its first call succeeds, and is not in plaintext.
 	p.deploy(meshApp{name: "early", spec: "restartPolicy: Never", containers: []string{
 		container("main", toolsImage, "", known(loadPath[1:])...),

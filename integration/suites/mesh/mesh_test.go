@@ -117,8 +117,13 @@ func (n meshNamespace) hasObstacle(text string) bool {
 // serveBeyond starts a web server outside the cluster's ranges, and returns its address.
 func (p *meshPlay) serveBeyond() string {
 	p.T.Helper()
+	return p.serveBeyondAt(node.Beyond + ":0")
+}
+
+func (p *meshPlay) serveBeyondAt(address string) string {
+	p.T.Helper()
 	var l net.Listener
-	p.must(p.N.Enter(func() (err error) { l, err = net.Listen("tcp", node.Beyond+":0"); return err }))
+	p.must(p.N.Enter(func() (err error) { l, err = net.Listen("tcp", address); return err }))
 	server := http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprintln(w, r.URL.Path)
 	})}

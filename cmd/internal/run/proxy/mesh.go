@@ -198,8 +198,10 @@ func (s *Service) runMesh(ctx, watching context.Context, g *errgroup.Group) {
 
 // capture has the pod's connections captured, and then serves the agent's queue until ctx ends. The redirect outlives
 // the proxy, so a proxy that was restarted needs no agent for it. The queue ends with the agent, so the request is
-// then repeated.
+// then repeated, and the proxy redials meanwhile.
 func (s *Service) capture(ctx context.Context) {
+	stopRedial := func() {}
+	defer func() { stopRedial() }()
 	task.Task{
 		Name: "hold back connections until their destination answers", Backoff: captureBackoff,
 		Log: s.log, Level: slog.LevelInfo, // every restart of the agent causes this
@@ -217,7 +219,9 @@ func (s *Service) capture(ctx context.Context) {
 			return task.ErrFinished
 		}
 		healthy()
+		stopRedial()
 		queue.Serve(ctx, s.proxy.Predial)
+		stopRedial = s.proxy.Redial(ctx)
 		return errors.New("the agent has closed the packet queue")
 	})
 }

@@ -1,0 +1,76 @@
+package proxy
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/mesh/intention"
+)
+
+const (
+	// A redial and the pause after it must each be well below deadFor in mesh/capture.
+	redialPause, redialTimeout = time.Second, 2 * time.Second
+	// failedFor is how recent a failure must be at the start of Redial.
+	failedFor = 10 * time.Minute
+	maxFailed = 64
+)
+
+// failedDial is the last predial to an address, if the destination did not accept it.
+type failedDial struct {
+	to   netip.AddrPort
+	conn *conn
+	at   time.Time
+}
+
+// noteDial keeps the newest failures. A success deletes the address's failure.
+func (all *predials) noteDial(d failedDial, failed bool) {
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	all.failed = slices.DeleteFunc(all.failed, func(old failedDial) bool { return old.to == d.to })
+	if failed {
+		all.failed = append(all.failed, d)
+	}
+	if len(all.failed) > maxFailed {
+		all.failed = slices.Delete(all.failed, 0, 1)
+	}
+}
+
+// Redial takes the place of Predial while the agent is away, until stop is called. It keeps dialling each address
+// whose last predial has failed, until that address accepts.
+//
+// The pod's rules watch these dials, and refuse the program's connects to an address for as long as the dials fail. So
+// a client still goes on to its next address, and a server that starts is reached after the next dial. The program has
+// not made these calls, so they are not recorded and carry no data.
+func (p *Proxy) Redial(ctx context.Context) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var running sync.WaitGroup
+	p.predials.mu.Lock()
+	defer p.predials.mu.Unlock()
+	for _, d := range p.predials.failed {
+		if p.cfg.Now().Sub(d.at) < failedFor {
+			running.Go(func() { p.redial(ctx, d) })
+		}
+	}
+	return func() {
+		cancel()
+		running.Wait()
+	}
+}
+
+func (p *Proxy) redial(ctx context.Context, d failedDial) {
+	for d.conn.decide(p.state.Load(), nil, p.cfg.Now()).Verdict != intention.Denied {
+		if s, err := d.conn.newSocket(ctx, d.to.String(), redialTimeout); err == nil {
+			p.predials.noteDial(d, false)
+			s.reset()
+			return
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(redialPause):
+		}
+	}
+}

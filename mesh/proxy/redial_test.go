@@ -1,0 +1,119 @@
+package proxy
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"sync/atomic"
+	"syscall"
+	"testing"
+
+	"countersign.io/countersign/mesh"
+)
+
+// redialling is a proxy whose destinations refuse until up is set. They then all lead to the program.
+type redialling struct {
+	*world
+	cluster *cluster
+	up      atomic.Bool
+	dialled chan string
+}
+
+func newRedialling(t *testing.T) *redialling {
+	k, m := newCluster(t)
+	r := &redialling{
+		world: &world{ca: newAuthority("example.org"), program: listen(t)}, cluster: k,
+		dialled: make(chan string, 4*maxFailed),
+	}
+	m.Outbound = []net.Listener{listen(t)}
+	m.dial = func(_ context.Context, target string) (net.Conn, error) {
+		up := r.up.Load()
+		r.dialled <- target
+		if !up {
+			return nil, syscall.ECONNREFUSED
+		}
+		return net.Dial("tcp", r.program.Addr().String())
+	}
+	r.running = start(t, m.Outbound[0], Config{Mesh: m})
+	r.SetIdentity(r.ca.issue(web), bundles(r.ca))
+	r.SetStrict(false)
+	return r
+}
+
+func (r *redialling) call(to string, want error) {
+	r.t.Helper()
+	r.cluster.set(to, &Destination{Kind: KindOutside})
+	if err := r.predial(to); !errors.Is(err, want) {
+		r.t.Fatalf("the connect to %s: %v, want %v", to, err, want)
+	}
+	<-r.dialled
+}
+
+// oneRound returns the addresses that Redial dials at first.
+func (r *redialling) oneRound() (all []string) {
+	r.Redial(r.t.Context())()
+	for len(r.dialled) > 0 {
+		all = append(all, <-r.dialled)
+	}
+	return slices.Compact(slices.Sorted(slices.Values(all)))
+}
+
+func TestRedialGoesOnUntilTheDestinationAccepts(t *testing.T) {
+	t.Parallel()
+	r := newRedialling(t)
+	const to = "192.0.2.1:80"
+	r.call(to, syscall.ECONNREFUSED)
+
+	stop := r.Redial(t.Context())
+	for range 2 {
+		if got := <-r.dialled; got != to {
+			t.Fatalf("it dialled %s, want %s", got, to)
+		}
+	}
+	r.up.Store(true)
+	wantBroken(t, r.accepted())
+	stop()
+	for len(r.dialled) > 0 {
+		<-r.dialled
+	}
+	if got := r.oneRound(); len(got) > 0 {
+		t.Errorf("it dialled %v after the destination had accepted", got)
+	}
+}
+
+func TestRedialTakesOnlyRecentFailuresThatAreStillAllowed(t *testing.T) {
+	t.Parallel()
+	const to = "192.0.2.1:80"
+	for name, then := range map[string]func(*redialling){
+		"it has accepted": func(r *redialling) {
+			r.up.Store(true)
+			r.call(to, nil)
+		},
+		"it failed long ago": func(r *redialling) { r.ahead.Store(int64(failedFor)) },
+		"it is denied now":   func(r *redialling) { r.SetMode(mesh.NamespaceMode{Strict: true}) },
+	} {
+		r := newRedialling(t)
+		r.call(to, syscall.ECONNREFUSED)
+		if got := r.oneRound(); !slices.Equal(got, []string{to}) {
+			t.Errorf("%s: at first it dialled %v, want %s", name, got, to)
+		}
+		then(r)
+		if got := r.oneRound(); len(got) > 0 {
+			t.Errorf("%s: it dialled %v, want nothing", name, got)
+		}
+	}
+}
+
+func TestRedialKeepsTheNewestFailures(t *testing.T) {
+	t.Parallel()
+	r := newRedialling(t)
+	address := func(i int) string { return fmt.Sprint("192.0.2.1:", 1000+i) }
+	for i := range maxFailed + 1 {
+		r.call(address(i), syscall.ECONNREFUSED)
+	}
+	if got := r.oneRound(); len(got) != maxFailed || slices.Contains(got, address(0)) {
+		t.Errorf("it dialled %v, want all but %s", got, address(0))
+	}
+}
