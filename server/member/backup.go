@@ -166,7 +166,7 @@ func (m *member) checkStateComplete(ctx context.Context) (confirmed bool, err er
 		if missing := m.node.WaitComplete(ctx); missing != nil {
 			return false, fmt.Errorf("%w: cannot make a backup, because no leader is reachable and member %s may be "+
 				"missing data (%w). Start the other members and try again. If they are permanently lost, first use "+
-				"\"countersign cluster recover\" on this member",
+				"\"countersign cluster recover\" on this member, or on Kubernetes restore an earlier backup",
 				identity.ErrUnavailable, m.c.Name, missing)
 		}
 		m.log.Warn("no leader confirmed this member's state, so the backup may lack the newest changes", "error", err)

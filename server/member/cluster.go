@@ -97,7 +97,7 @@ func (r *refusals) record(id string, refused bool) bool {
 func (r *refusals) advice() string {
 	return "this member was removed, or was offline during a root rotation and has no persistent key registered. " +
 		membership.RejoinSteps(r.self) + ". If there is no leader because all members were down until their root " +
-		"expired, run \"countersign cluster recover\" on one member and join the others to it"
+		"expired, see \"countersign cluster recover --help\""
 }
 
 // explain says which members refuse this one and what to do. It is empty if none does.

@@ -26,7 +26,10 @@ typing the member's name.
 
 Writes that had not been replicated to this member are lost. Never start the other members with their old data again: a
 majority of them would form the old cluster, and both clusters would issue certificates (split brain).
-docs/operate/cluster.md says what to do before and after.`,
+docs/operate/cluster.md says what to do before and after.
+
+On Kubernetes, the command cannot run in a member's pod, because the member runs there. Save a backup in that pod and
+restore it instead, as docs/operate/backup-kubernetes.md describes.`,
 		Example: "  countersign cluster recover -c /etc/countersign/server.yaml\n" +
 			"  countersign cluster recover -c /etc/countersign/server.yaml --confirm ca-2",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -65,10 +68,19 @@ func recoverMember(c *config.Server, confirm string, in io.Reader, out io.Writer
 	fmt.Fprintf(out, `
 Recovered member %s as a one-member cluster. Start the member as you usually do, and check its health:
   countersign cluster status
-The cluster has no redundancy yet. Empty the data_dir of each removed member, and join it again with a new token:
-  countersign token create --server
-`, c.Name)
+The cluster has no redundancy yet. %s
+`, c.Name, rejoinAfterRecovery(c))
 	return nil
+}
+
+// rejoinAfterRecovery says how the removed members join again.
+func rejoinAfterRecovery(c *config.Server) string {
+	if c.Kubernetes.Forms() {
+		return "Delete the PersistentVolumeClaim of each removed member, and then its pod,\n" +
+			"which joins again by itself."
+	}
+	return "Empty the data_dir of each removed member, and join it again with a new token:\n" +
+		"  countersign token create --server"
 }
 
 // explain describes all effects of the recovery before it begins.

@@ -89,7 +89,8 @@ func (s *Service) lostKey() (own identity.Member, lost bool) {
 // not enough, because such a member may never learn that it was removed.
 func RejoinSteps(self string) string {
 	return fmt.Sprintf("Run \"countersign cluster remove %s\" on another member. On a machine, then empty data_dir "+
-		"here and join with a new token. On Kubernetes, then delete this pod and its PersistentVolumeClaim", self)
+		"here and join with a new token. On Kubernetes, then delete this pod's PersistentVolumeClaim, and after "+
+		"that the pod", self)
 }
 
 // KeyTrouble tells an operator what to do if this member has lost its lasting key.

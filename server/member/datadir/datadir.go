@@ -206,8 +206,9 @@ func (d *Dir) checkLog() error {
 		return nil
 	}
 	return fmt.Errorf("%w: the Raft log %s is missing or empty. Remove this member from the cluster and join it "+
-		"again with an empty data directory. If the others have no quorum, first run \"countersign cluster recover\" "+
-		"on one of them. If this is the only member, use \"countersign backup restore FILE\"",
+		"again with an empty data directory (on Kubernetes, a new PersistentVolumeClaim). If the others have no "+
+		"quorum, first see \"countersign cluster recover --help\". If this is the only member, restore a backup "+
+		"(docs/operate/restore.md)",
 		identity.ErrInvalid, path)
 }
 
@@ -245,7 +246,8 @@ func (d *Dir) initialize(ctx context.Context, c *config.Server, o Options, kek s
 	for _, name := range []string{"raft", "state"} {
 		if _, err := os.Stat(d.File(name)); err == nil {
 			return fmt.Errorf("%w: the data directory is incomplete, because %s exists but member.json does not. "+
-				"Restore the directory from a copy. To start without its data instead, move the directory away",
+				"Restore the directory from a copy. To start without its data instead, move the directory away "+
+				"(on Kubernetes, use a new PersistentVolumeClaim)",
 				identity.ErrPrecondition, d.File(name))
 		}
 	}

@@ -32,6 +32,11 @@ func (d *Dir) Recover(c *config.Server, confirm func(raft.Recovery) error) (err 
 		return err
 	}
 	if d.lock, err = durable.Lock(d.File("lock")); err != nil {
+		if c.Kubernetes.Forms() {
+			return fmt.Errorf("%w: cannot lock data_dir, probably because the member is running in this pod. On "+
+				"Kubernetes, save a backup here and restore it instead (docs/operate/backup-kubernetes.md)",
+				identity.ErrPrecondition)
+		}
 		return fmt.Errorf("cannot lock data_dir, probably because the member is running: %w", err)
 	}
 	defer func() { err = errors.Join(err, d.lock.Close()) }()
