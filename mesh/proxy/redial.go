@@ -61,6 +61,13 @@ func (p *Proxy) Redial(ctx context.Context) (stop func()) {
 }
 
 func (p *Proxy) redial(ctx context.Context, d failedDial) {
+	// An intention may have changed since the failure. No further answer arrives while the agent is away.
+	if o := d.conn.outside(); o != nil {
+		if answer, err := p.ask(d.to, nil, 0); err == nil {
+			o.setAnswer(answer, p.cfg.Now())
+		}
+	}
+
 	for d.conn.decide(p.state.Load(), nil, p.cfg.Now()).Verdict != intention.Denied {
 		if s, err := d.conn.newSocket(ctx, d.to.String(), redialTimeout); err == nil {
 			p.predials.noteDial(d, false)

@@ -106,6 +106,27 @@ func TestRedialTakesOnlyRecentFailuresThatAreStillAllowed(t *testing.T) {
 	}
 }
 
+func TestRedialFollowsAnIntentionThatChangedAfterTheFailure(t *testing.T) {
+	t.Parallel()
+	const to = "192.0.2.1:80"
+	r := newRedialling(t)
+	r.SetStrict(true)
+	r.cluster.set(to, legacyAnswer(KindOutside, allow(web)))
+	if err := r.predial(to); !errors.Is(err, syscall.ECONNREFUSED) {
+		t.Fatalf("the connect: %v, want a refusal", err)
+	}
+	<-r.dialled
+
+	r.cluster.set(to, nil)
+	if got := r.oneRound(); !slices.Equal(got, []string{to}) {
+		t.Errorf("without a newer answer it dialled %v, want %s", got, to)
+	}
+	r.cluster.set(to, legacyAnswer(KindOutside, deny(web)))
+	if got := r.oneRound(); len(got) > 0 {
+		t.Errorf("after a deny it dialled %v, want nothing", got)
+	}
+}
+
 func TestRedialKeepsTheNewestFailures(t *testing.T) {
 	t.Parallel()
 	r := newRedialling(t)
