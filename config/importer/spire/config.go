@@ -48,8 +48,9 @@ type settings struct {
 	podsToBroker bool             // that attestor lets every broker name every pod of the node
 }
 
-// yamlSection recognises SPIRE's experimental YAML format, in a file that is neither HCL nor JSON.
-var yamlSection = regexp.MustCompile(`(?m)^(server|agent):`)
+// yamlSection recognises SPIRE's experimental YAML format, in a file that is neither HCL nor JSON. A quoted key with a
+// brace after it is more likely JSON with a mistake.
+var yamlSection = regexp.MustCompile(`(?m)^(server|agent):|^["'](server|agent)["']:\s*[^\s{]`)
 
 func (c *settings) translate(data []byte) ([]byte, error) {
 	data, err := textfile.Decode(data)

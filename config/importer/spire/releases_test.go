@@ -217,7 +217,16 @@ func TestBrokersGainNothing(t *testing.T) {
 
 func TestYAMLMustBeConverted(t *testing.T) {
 	const file = "# For a node.\nagent:\n  trust_domain: example.org\n  join_token: hunter2\nplugins: {}\n"
-	for text, isYAML := range map[string]bool{file: true, "---\n" + file: true, "agent {\n": false} {
+	for text, isYAML := range map[string]bool{
+		file:           true,
+		"---\n" + file: true,
+		"\"server\":\n  \"trust_domain\": \"example.org\"\n": true,
+		"'agent':\n  'join_token': 'hunter2'\n":              true,
+
+		"agent {\n":           false,
+		"{\n\"server\": {\n":  false,
+		"{\n\"server\":\n{\n": false,
+	} {
 		_, _, err := Config("f", []byte(text), Options{})
 		if !errors.Is(err, identity.ErrInvalid) || strings.Contains(err.Error(), "Convert it to JSON") != isYAML ||
 			strings.Contains(err.Error(), "hunter2") {
