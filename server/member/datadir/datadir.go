@@ -247,7 +247,7 @@ func (d *Dir) initialize(ctx context.Context, c *config.Server, o Options, kek s
 		if _, err := os.Stat(d.File(name)); err == nil {
 			return fmt.Errorf("%w: the data directory is incomplete, because %s exists but member.json does not. "+
 				"Restore the directory from a copy. To start without its data instead, move the directory away "+
-				"(on Kubernetes, use a new PersistentVolumeClaim)",
+				"(on Kubernetes, keep a copy of the volume and use a new PersistentVolumeClaim)",
 				identity.ErrPrecondition, d.File(name))
 		}
 	}

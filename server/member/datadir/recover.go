@@ -32,7 +32,7 @@ func (d *Dir) Recover(c *config.Server, confirm func(raft.Recovery) error) (err 
 		return err
 	}
 	if d.lock, err = durable.Lock(d.File("lock")); err != nil {
-		if c.Kubernetes.Forms() {
+		if c.Kubernetes.Forms() && errors.Is(err, durable.ErrLocked) {
 			return fmt.Errorf("%w: cannot lock data_dir, probably because the member is running in this pod. On "+
 				"Kubernetes, save a backup here and restore it instead (docs/operate/backup-kubernetes.md)",
 				identity.ErrPrecondition)

@@ -1,7 +1,10 @@
 package datadir
 
 import (
+	"errors"
+	"os"
 	"strings"
+	"syscall"
 	"testing"
 )
 
@@ -24,5 +27,27 @@ func TestRecoveringARunningMemberSendsOnlyAPodToTheRestore(t *testing.T) {
 			strings.Contains(err.Error(), "backup-kubernetes.md") != isPod {
 			t.Errorf("got %v, want a refusal that speaks of Kubernetes: %t", err, isPod)
 		}
+	}
+}
+
+// A restore deletes every member's volume, so a fault of the lock file must not lead there.
+func TestRecoveryInAPodReportsWhyTheLockCannotBeOpened(t *testing.T) {
+	c := serverConfig(t.TempDir())
+	stopped, err := Open(t.Context(), c, bootstrap)
+	if err != nil {
+		t.Fatal(err)
+	}
+	lock := stopped.File("lock")
+	if err := errors.Join(stopped.Close(), os.Remove(lock), os.Mkdir(lock, 0o700)); err != nil {
+		t.Fatal(err)
+	}
+
+	c.Kubernetes.StatefulSet = "countersign"
+	d, err := At(c)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := d.Recover(c, nil); !errors.Is(err, syscall.EISDIR) || strings.Contains(err.Error(), "restore") {
+		t.Errorf("got %v, want the cause and no advice to restore", err)
 	}
 }
