@@ -221,6 +221,22 @@ func TestDeliverySection23PartialSelectorsEndNoFederation(t *testing.T) {
 	r.wantFilled("after its end with the same selectors", files.CredentialBundle, ownBundle)
 }
 
+// A user who was deleted from a directory has the same partial selectors as in an outage, and has them for good.
+func TestWhenEndedRemovesTheKeyForPartialSelectorsToo(t *testing.T) {
+	r := folderRig(t, keyAndCert+", when_ended: remove")
+	r.issue(ecKey())
+	must(t, r.keepers[0].update(t.Context()))
+	if r.read("key") == "" {
+		t.Fatal("the key was not written")
+	}
+
+	r.feed.stream = partialStream{selectors: "deleted user"}
+	r.decideAgainst()
+	if err := r.keepers[0].update(t.Context()); !errors.Is(err, errEnded) || r.read("key") != "" {
+		t.Errorf("got %v, want the identity to end and its key to be removed", err)
+	}
+}
+
 func TestDenialBringsItsHeaderThroughTheClient(t *testing.T) {
 	l := bufconn.Listen(1 << 16)
 	agent := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
