@@ -151,7 +151,7 @@ func TestAlertsInFaults(t *testing.T) {
 		}
 	}
 
-	t.Run("the upstream's root ends in an hour", func(t *testing.T) {
+	t.Run("the upstream's intermediate ends in an hour", func(t *testing.T) {
 		t.Parallel()
 		p := harness.NewCompanyPKI(t)
 		p.Ahead = -23 * time.Hour
