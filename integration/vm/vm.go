@@ -1,6 +1,6 @@
 // Package vm boots a virtual machine for tests: Debian 13 with systemd, cgroups version 2, AppArmor and Docker's
 // engine. QEMU emulates the processor, so no support by the hardware is needed. The machine has no route to any
-// network. The tool vm of integration/tools/install builds its disk.
+// network. The tools vm and vm-arm64 of integration/tools/install build its disk.
 package vm
 
 import (
@@ -28,6 +28,7 @@ type Config struct {
 	Files  string // a directory that is copied to a second disk
 	SSH    string // a free address on loopback, which is forwarded to the machine's sshd
 	Docker bool   // whether Docker's engine starts
+	Arm64  bool   // whether the processor is arm64 instead of amd64. That machine has no Docker.
 	// Tap is a tap device for a second interface, whose hardware address is TapMAC. It may be nil.
 	Tap *os.File
 }
@@ -38,15 +39,19 @@ const TapMAC = "52:54:00:00:00:02"
 // Machine is a virtual machine with a disk of its own.
 type Machine struct {
 	conf  Config
+	image string        // the directory with the disk, the kernel and the key for ssh
 	qemu  *exec.Cmd     // nil while the power is off
 	ended chan struct{} // closed when qemu has ended
 }
 
 // Start creates a machine, and waits until it has booted. The machine ends with CutPower, or with this process.
 func Start(ctx context.Context, conf Config) (*Machine, error) {
-	m := &Machine{conf: conf}
+	m := &Machine{conf: conf, image: cluster.Tool("vm")}
+	if conf.Arm64 {
+		m.image = cluster.Tool("vm-arm64")
+	}
 	for _, argv := range [][]string{
-		{"qemu-img", "create", "-q", "-f", "qcow2", "-F", "raw", "-b", cluster.Tool("vm/disk"), m.path("disk")},
+		{"qemu-img", "create", "-q", "-f", "qcow2", "-F", "raw", "-b", m.image + "/disk", m.path("disk")},
 		{"mke2fs", "-q", "-t", "ext4", "-O", "^has_journal", "-d", conf.Files, m.path("files"), "2G"},
 	} {
 		if out, err := exec.CommandContext(ctx, argv[0], argv[1:]...).CombinedOutput(); err != nil {
@@ -64,13 +69,19 @@ func (m *Machine) path(name string) string { return filepath.Join(m.conf.Dir, na
 
 // PowerOn starts a machine that is off, and waits until it has booted.
 func (m *Machine) PowerOn(ctx context.Context) error {
-	kernelFlags := "root=/dev/vda rw console=ttyS0 quiet systemd.default_device_timeout_sec=600"
+	kernelFlags := "root=/dev/vda rw quiet systemd.default_device_timeout_sec=600"
 	if !m.conf.Docker {
 		kernelFlags += " systemd.mask=docker.service systemd.mask=docker.socket systemd.mask=containerd.service"
 	}
+	qemu := exec.Command("qemu-system-x86_64", "-cpu", "Nehalem", "-append", kernelFlags+" console=ttyS0")
+	if m.conf.Arm64 {
+		// Debian's package of this emulator lacks the network card's boot program, which is not needed.
+		qemu = exec.Command("qemu-system-aarch64", "-machine", "virt", "-cpu", "neoverse-n1",
+			"-global", "virtio-net-pci.romfile=", "-append", kernelFlags+" console=ttyAMA0")
+	}
 	// The flag restrict stops the machine's own connections.
-	qemu := exec.Command("qemu-system-x86_64", "-accel", "tcg", "-cpu", "Nehalem", "-m", "3G", "-display", "none",
-		"-kernel", cluster.Tool("vm/kernel"), "-initrd", cluster.Tool("vm/initrd"), "-append", kernelFlags,
+	qemu.Args = append(qemu.Args, "-accel", "tcg", "-m", "3G", "-display", "none",
+		"-kernel", m.image+"/kernel", "-initrd", m.image+"/initrd",
 		"-serial", "file:"+m.path("console.log"), "-device", "virtio-rng-pci",
 		"-drive", "file="+m.path("disk")+",format=qcow2,if=virtio",
 		"-drive", "file="+m.path("files")+",format=raw,if=virtio,readonly=on",
@@ -142,7 +153,7 @@ func (m *Machine) Launcher(dir string) []string {
 		"bash", "-c", `exec ssh -F none -i "$0/key" -o UserKnownHostsFile="$0/known_hosts" -o HostKeyAlias=vm ` +
 			`-o BatchMode=yes -o ConnectTimeout=20 -o ControlMaster=auto -o ControlPersist=10m -o ControlPath="$1" ` +
 			`-p "$2" "root@$3" "cd ${4@Q} && exec$(printf ' %q' "${@:5}")"`,
-		cluster.Tool("vm"), m.path("ssh"), port, host, dir,
+		m.image, m.path("ssh"), port, host, dir,
 	}
 }
 

@@ -178,11 +178,41 @@ func sourceOf(commit string) (string, error) {
 // Its man pages and completions are empty, because making them takes longer than all the rest.
 func Deb(commit string) Build {
 	return func() (string, error) {
-		return BuildOnce("deb-"+cmp.Or(commit, "current"), func(dir string) error { return packDeb(commit, dir) })
+		return BuildOnce("deb-"+cmp.Or(commit, "current"), func(dir string) error {
+			programs, err := release(commit)()
+			if err != nil {
+				return err
+			}
+			source, err := sourceOf(commit)
+			if err != nil {
+				return err
+			}
+			return packDeb(source, programs, runtime.GOARCH, dir)
+		})
 	}
 }
 
-func packDeb(commit, dir string) error {
+// BuildArm64 returns a directory with both programs for linux/arm64, and their .deb, which is made as by Deb.
+func BuildArm64() (string, error) {
+	return BuildOnce("arm64", func(dir string) error {
+		if err := crossBuild(dir, "linux", "arm64", "./cmd/countersign", "./cmd/countersign-agent"); err != nil {
+			return err
+		}
+		return packDeb("..", dir, "arm64", dir)
+	})
+}
+
+// crossBuild leaves out the Kubernetes controller, because every library must be compiled again for another platform.
+func crossBuild(dir, system, arch string, packages ...string) error {
+	tags, err := cluster.BuildTags("..", "nocontroller")
+	if err != nil {
+		return err
+	}
+	env := []string{"GOOS=" + system, "GOARCH=" + arch, "CGO_ENABLED=0"}
+	return goBuild(dir, env, append([]string{"-tags=" + tags}, packages...)...)
+}
+
+func packDeb(source, programs, arch, dir string) error {
 	const pack = `STAGE=$(mktemp -d)
 		trap 'rm -rf "$STAGE"' EXIT
 		mkdir -p "$STAGE"/{"$ARCH",man,completions/{bash,zsh,fish}}
@@ -190,16 +220,8 @@ func packDeb(commit, dir string) error {
 		cp "$PROGRAMS"/countersign{,-agent} "$STAGE/$ARCH"
 		go run -C deploy/packages . -stage "$STAGE" -out "$OUT" -arch "$ARCH" -format deb -time "$EPOCHSECONDS" \
 		  -version "$(<internal/version/VERSION)"`
-	programs, err := release(commit)()
-	if err != nil {
-		return err
-	}
-	source, err := sourceOf(commit)
-	if err != nil {
-		return err
-	}
 	cmd := exec.Command("bash", "-ec", pack)
 	cmd.Dir = source
-	cmd.Env = append(os.Environ(), "PROGRAMS="+programs, "ARCH="+runtime.GOARCH, "OUT="+dir)
+	cmd.Env = append(os.Environ(), "PROGRAMS="+programs, "ARCH="+arch, "OUT="+dir)
 	return RunBuild(cmd)
 }

@@ -1,7 +1,7 @@
 //go:build integration
 
-// Package platform runs the real package and images on a virtual machine with a current Linux. Its processor is
-// emulated, so all tests are slow, and none is part of CI.
+// Package platform runs the real package and images on a virtual machine with a current Linux. Its processor, amd64
+// or arm64, is emulated, so all tests are slow, and none is part of CI.
 package platform
 
 import (
@@ -18,11 +18,9 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	var builds []harness.Build
-	if harness.SlowEnabled() {
-		builds = []harness.Build{release}
-	}
-	harness.MainWith(m, builds)
+	// Each build takes minutes, so a shard prepares only its own. Outside a shard, each test builds what it needs.
+	builds := map[string][]harness.Build{"platform": {release}, "arm64": {harness.BuildArm64}}
+	harness.MainWith(m, builds[os.Getenv("SHARD")])
 }
 
 // release builds the .deb and the images as the manual says. The builds start programs that have the clouds' libraries,
@@ -44,14 +42,18 @@ type machine struct {
 
 // newFiles returns a directory for the machine's second disk. It has the package, the images and the examples.
 func newFiles(t *testing.T) string {
-	harness.NeedRoot(t)
-	if runtime.GOARCH != "amd64" {
-		t.Skip("the virtual machine's disk is built only on amd64")
-	}
+	needHost(t)
 	files := t.TempDir()
 	copyInto(t, files, harness.Built(t, release)+"/.", "../examples", "testdata/platform")
 	must(t, os.Chmod(files, 0o755))
 	return files
+}
+
+func needHost(t *testing.T) {
+	harness.NeedRoot(t)
+	if runtime.GOARCH != "amd64" {
+		t.Skip("the emulators are set up only on amd64")
+	}
 }
 
 func copyInto(t *testing.T, dir string, sources ...string) {
