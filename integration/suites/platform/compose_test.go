@@ -60,49 +60,60 @@ func TestComposeOnDocker(t *testing.T) {
 	m.OK("docker compose down --volumes")
 }
 
-// TestComposeInstallation follows docs/install/compose.md.
-func TestComposeInstallation(t *testing.T) {
-	harness.Slow(t, "vm", "apt:python3")
-	harness.TypesManual(t)
-	m := bootForCompose(t, "docker-host")
-	const (
-		admin = "docker compose exec member /countersign "
-		up    = "docker compose up --detach"
-		setUp = "docker compose run --rm -T init < backup.key"
-	)
+const (
+	composeAdmin = "docker compose exec member /countersign "
+	composeUp    = "docker compose up --detach"
+)
 
+// installWithCompose starts the installation of docs/install/compose.md, and stores a secret. The function that it
+// returns checks that the services call each other, and that the roots and the secret are still there.
+func installWithCompose(t *testing.T) (m machine, nothingIsLost func(after string)) {
+	m = bootForCompose(t, "docker-host")
 	m.OK("(umask 077; touch backup.key && chmod 600 backup.key && " +
 		"{ test -s backup.key || head -c 32 /dev/urandom | base64 > backup.key; })")
-	m.OK(setUp)
-	m.OK(up)
+	m.OK("docker compose run --rm -T init < backup.key")
+	m.OK(composeUp)
 	m.awaitCalls("example.org")
 	m.OK("docker compose logs web api")
 	m.OK("cp backup.key /root/saved.key") // the password manager
 	m.OK("rm backup.key")
-	m.OK(admin + "check")
+	m.OK(composeAdmin + "check")
 	m.OK("echo kept | docker compose exec -T member /countersign secret put shop/key")
-	roots := m.OK(admin + "bundle show --format pem")
+	roots := m.OK(composeAdmin + "bundle show --format pem")
 
-	nothingIsLost := func(after string) {
+	return m, func(after string) {
 		t.Helper()
 		m.awaitCalls("example.org")
-		if got := m.soon(admin + "bundle show --format pem"); got != roots {
+		if got := m.soon(composeAdmin + "bundle show --format pem"); got != roots {
 			t.Fatalf("after %s, the roots are\n%s\nwant\n%s", after, got, roots)
 		}
-		m.OK(admin + "secret get shop/key | grep -x kept")
+		m.OK(composeAdmin + "secret get shop/key | grep -x kept")
 	}
+}
+
+// TestComposeRestarts shows that the installation isolates its services, and survives each kind of restart.
+func TestComposeRestarts(t *testing.T) {
+	harness.Slow(t, "vm", "apt:python3")
+	m, nothingIsLost := installWithCompose(t)
 	m.checkIsolation()
 
-	m.OK(up)
-	m.OK("docker compose down --timeout 5 && " + up)
+	m.OK(composeUp)
+	m.OK("docker compose down --timeout 5 && " + composeUp)
 	nothingIsLost("down")
 	m.OK("systemctl restart docker")
 	nothingIsLost("a restart of the engine")
 	m.reboot()
 	nothingIsLost("a reboot")
-	if agents := m.OK(admin + "agent list -o json | jq '.agents | length'"); agents != "1\n" {
+	if agents := m.OK(composeAdmin + "agent list -o json | jq '.agents | length'"); agents != "1\n" {
 		t.Errorf("the cluster has %q agents, want the first one only", agents)
 	}
+}
+
+// TestComposeInstallation follows docs/install/compose.md.
+func TestComposeInstallation(t *testing.T) {
+	harness.Slow(t, "vm", "apt:python3")
+	harness.TypesManual(t)
+	m, nothingIsLost := installWithCompose(t)
 
 	m.checkRefusedApply()
 	nothingIsLost("a refused apply")
@@ -110,11 +121,11 @@ func TestComposeInstallation(t *testing.T) {
 	for _, name := range []string{"countersign.io/countersign", "countersign.io/countersign-agent"} {
 		m.OK("docker tag " + name + ":local " + name + ":0.12.0")
 	}
-	m.OK(admin + "backup save /backups/member/before-upgrade-$(date +%s).backup")
+	m.OK(composeAdmin + "backup save /backups/member/before-upgrade-$(date +%s).backup")
 	m.OK("echo COUNTERSIGN_VERSION=0.12.0 >> .env")
-	m.OK(up + " --build")
+	m.OK(composeUp + " --build")
 	nothingIsLost("the upgrade")
-	m.OK(admin + "backup rehearse -c /etc/countersign/server.yaml")
+	m.OK(composeAdmin + "backup rehearse -c /etc/countersign/server.yaml")
 
 	restore := func() {
 		t.Helper()
@@ -123,7 +134,7 @@ func TestComposeInstallation(t *testing.T) {
 		m.OK("docker compose run --rm -T restore < backup.key")
 		m.OK("rm backup.key")
 		m.OK("docker compose run --rm join init agent --replace-token --token-file /token/token")
-		m.OK(up)
+		m.OK(composeUp)
 		nothingIsLost("a restore")
 	}
 

@@ -70,7 +70,7 @@ func must(t *testing.T, err error) {
 
 // boot completes the configuration, and starts a machine for the rest of the test.
 func boot(t *testing.T, conf vm.Config) machine {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Hour)
+	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Hour)
 	t.Cleanup(cancel)
 	dir, err := os.MkdirTemp("", "cs-vm-")
 	must(t, err)
