@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	authv1 "k8s.io/api/authentication/v1"
+
 	"countersign.io/countersign/identity"
 )
 
@@ -163,6 +165,23 @@ func TestOnlyASignatureOrAnAgentAttributesARejectedToken(t *testing.T) {
 	} {
 		if _, err := r.Verify(t.Context(), row.token, row.shown); RejectedOf(err) != row.want {
 			t.Errorf("%s: the error %v counts for the cluster %q, want %q", row.name, err, RejectedOf(err), row.want)
+		}
+	}
+}
+
+// Without keys, a member cannot tell a cluster's rejected token from a forgery with that cluster's issuer.
+func TestATokenThatFailsItsReviewCountsOnlyIfItsSignatureIsKnown(t *testing.T) {
+	c := newClock()
+	signer, api := newIssuer(t, "key-1", c.now), newFakeAPI(t)
+	api.publish(t, testIssuer, signer)
+	api.setReview(func(review *authv1.TokenReview) { review.Status.Error = "invalid bearer token" })
+
+	for want, keys := range map[string][]byte{"east": jwksOf(t, signer), "": nil} {
+		r := newRig(t, c.now)
+		r.set(t, api.cluster(t, keys))
+		_, err := r.Verify(t.Context(), signer.token(t), Shown{})
+		if !errors.Is(err, identity.ErrUnauthenticated) || RejectedOf(err) != want {
+			t.Errorf("the error %v counts for the cluster %q, want a rejection for %q", err, RejectedOf(err), want)
 		}
 	}
 }
