@@ -125,6 +125,19 @@ func TestOnlyACompanysRootsAreRejected(t *testing.T) {
 	}
 }
 
+func TestUpstreamWithOnlyARejectedRootChangesNothing(t *testing.T) {
+	s, _ := newCompany(t)
+	left := servertest.NewUpstream(t).Root.Raw
+	s.State.Must(s.State.PutLeftRoot(t.Context(), identity.LeftRoot{Pin: pinOf(left)}))
+	before := s.loop.latest
+
+	rejection := s.loop.receiveAccepted(&identity.Above{Foreign: identity.Foreign{X509: [][]byte{left}}}, nil)
+	if rejection == nil || s.loop.latest != before {
+		t.Errorf("got the rejection %v and the bundle %v, want a rejection and the earlier bundle",
+			rejection, s.loop.latest)
+	}
+}
+
 func TestOnlyACompanyWithdrawsARoot(t *testing.T) {
 	s, _ := newCompany(t)
 	check := func(what string, want bool, roots ...[]byte) {

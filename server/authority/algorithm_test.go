@@ -1,6 +1,7 @@
 package authority
 
 import (
+	"cmp"
 	"context"
 	"crypto"
 	"crypto/x509"
@@ -282,6 +283,23 @@ func TestRollbackDropsAKeyThatTheRotationHasNotNamedYet(t *testing.T) {
 	r.led(jwt)
 	if r.State.Bundle().JWT[late.ID] != nil {
 		t.Error("a key that was published just after the rollback stays in the bundle")
+	}
+}
+
+func TestPreparedAuthoritySignsOnlyWithTheExpectedAlgorithm(t *testing.T) {
+	r := newRotor(t)
+	for _, asked := range []identity.Algorithm{"", identity.P384} {
+		if asked != "" {
+			_, err := r.change(x509Kind, asked)
+			r.State.Must(err)
+		}
+		for _, has := range []identity.Algorithm{identity.P256, identity.P384} {
+			prepared, err := r.srv.cfg.Keys.makeAuthority(t.Context(), x509Kind, has, false)
+			r.State.Must(err)
+			if got, want := r.srv.mustNotSign(&prepared), has != cmp.Or(asked, identity.P256); got != want {
+				t.Errorf("asked for %q: an authority with %s is replaced = %t, want %t", asked, has, got, want)
+			}
+		}
 	}
 }
 
