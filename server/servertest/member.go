@@ -79,6 +79,7 @@ func NewMember(t testing.TB) *Member {
 		Policy: admitAll{}, Audit: r.Audit, ReadBarrier: r.Cluster.ReadBarrier, Revision: r.State.Revision,
 		Now: r.Self.Now, Log: r.Self.Log,
 		AdmitChange: func(context.Context) error { return nil },
+		Stored:      func(string, any) ([]string, bool) { return nil, true },
 	})
 	r.State.Must(err)
 	return r
