@@ -86,6 +86,10 @@ func (m *member) exportsHandler() *exports.Handler {
 // their certificates from the kubelet, or mount the bundle's ConfigMap, have no agent that could acknowledge a new key.
 const kubeletRefresh = 3 * time.Minute
 
+// trustBundleCache is how much longer a ClusterTrustBundle can take. The kubelet caches one that a pod mounts by name,
+// and a change does not clear that cache if the bundle has a signer, as ours does.
+const trustBundleCache = 5 * time.Minute
+
 // requestingKubelets names the kube cluster whose kubelets request their pods' certificates, if there is one.
 func (m *member) requestingKubelets() string {
 	if k := &m.c.Kubernetes; k.PodCertificates {
@@ -105,7 +109,10 @@ func (m *member) publishAhead(kind identity.AuthorityKind) time.Duration {
 		wait = federation.PublishAhead(m.c.OIDC.MaxAge)
 	}
 	k := &m.c.Kubernetes
-	if k.Bundle.Namespaces != "" || (k.PodCertificates && kind == identity.AuthorityX509) {
+	if k.PodCertificates && kind == identity.AuthorityX509 {
+		return max(wait, trustBundleCache+kubeletRefresh)
+	}
+	if k.Bundle.Namespaces != "" {
 		return max(wait, kubeletRefresh)
 	}
 	return wait

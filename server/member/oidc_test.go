@@ -77,6 +77,8 @@ func TestOIDCIsServed(t *testing.T) {
 	}
 	mounted := &member{c: testConfig(t)}
 	mounted.c.Kubernetes.Bundle.Namespaces = "countersign.io/bundle=true"
+	kubelets := &member{c: testConfig(t)}
+	kubelets.c.Kubernetes.PodCertificates = true
 	for _, c := range []struct {
 		m    *member
 		kind identity.AuthorityKind
@@ -85,6 +87,7 @@ func TestOIDCIsServed(t *testing.T) {
 		{with, identity.AuthorityJWT, 2 * time.Minute}, {with, identity.AuthorityX509, 0},
 		{without, identity.AuthorityJWT, 0},
 		{mounted, identity.AuthorityX509, kubeletRefresh}, {mounted, identity.AuthorityJWT, kubeletRefresh},
+		{kubelets, identity.AuthorityX509, 8 * time.Minute}, {kubelets, identity.AuthorityJWT, 0},
 	} {
 		if got := c.m.publishAhead(c.kind); got != c.want {
 			t.Errorf("%s with issuer %q waits for %v", c.kind, c.m.c.OIDC.Issuer, got)
