@@ -10,6 +10,7 @@ import (
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	"k8s.io/apimachinery/pkg/api/meta"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/watch"
@@ -109,7 +110,10 @@ func (t *trust) keepPublishing(ctx context.Context, healthy func()) error {
 func (t *trust) follow(ctx context.Context, c client.WithWatch, kind schema.GroupVersionKind, healthy func()) error {
 	list := &unstructured.UnstructuredList{}
 	list.SetGroupVersionKind(kind.GroupVersion().WithKind(kind.Kind + "List"))
-	w, err := c.Watch(ctx, list, client.MatchingFields{"metadata.name": TrustBundleName(t.cfg.TrustDomain.Name())})
+	// The watch may begin in the past, because publish reads the object itself. A watch from the newest revision fails
+	// while the API server's cache is behind etcd.
+	w, err := c.Watch(ctx, list, client.MatchingFields{"metadata.name": TrustBundleName(t.cfg.TrustDomain.Name())},
+		&client.ListOptions{Raw: &metav1.ListOptions{ResourceVersion: "0"}})
 	if err != nil {
 		return err
 	}
