@@ -14,10 +14,11 @@ func Tool(path string) string {
 	return filepath.Join(cache, "countersign", "tools", ToolName(name), file)
 }
 
-// ToolName returns the tool to use for a name. KUBERNETES=latest selects the Kubernetes that is built from source.
+// ToolName returns the tool to use for a name. KUBERNETES=latest selects the Kubernetes that is built from source, and
+// CONTAINERD=latest selects containerd 2.
 func ToolName(name string) string {
-	if name == "kubernetes" && os.Getenv("KUBERNETES") == "latest" {
-		return "kubernetes-latest"
+	if (name == "kubernetes" || name == "containerd") && os.Getenv(strings.ToUpper(name)) == "latest" {
+		return name + "-latest"
 	}
 	return name
 }

@@ -355,6 +355,13 @@ func (n *Node) Build(ctx context.Context, images ...Image) error {
 	return nil
 }
 
+// Push copies an image of the node to a registry without TLS. The node does not get the image under its new name. It
+// needs containerd 2.
+func (n *Node) Push(ctx context.Context, image, to, userAndPassword string) error {
+	_, err := n.ctr(ctx, "images", "push", "--local", "--plain-http", "--user", userAndPassword, to, image)
+	return err
+}
+
 // Volumes makes so many persistent volumes of the node's disk, for claims without a storage class.
 func (n *Node) Volumes(ctx context.Context, count int) error {
 	var manifest strings.Builder

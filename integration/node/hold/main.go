@@ -74,6 +74,9 @@ func mounts(dir string) error {
 		unix.Mount("", "/", "", unix.MS_REC|unix.MS_SHARED, ""),
 		unix.Mount("proc", "/proc", "proc", unix.MS_NOSUID|unix.MS_NODEV|unix.MS_NOEXEC, ""),
 		unix.Mount("tmpfs", "/run", "tmpfs", unix.MS_NOSUID|unix.MS_NODEV, "mode=755"),
+		// A pod with a user namespace can mount /proc only if the node has one in which no file is covered.
+		os.Mkdir("/run/proc", 0o700),
+		unix.Mount("proc", "/run/proc", "proc", unix.MS_NOSUID|unix.MS_NODEV|unix.MS_NOEXEC, ""),
 		os.MkdirAll(kubelet, 0o755),
 		unix.Mount("tmpfs", "/var/lib", "tmpfs", unix.MS_NOSUID|unix.MS_NODEV, "mode=755"),
 		os.Mkdir("/var/lib/kubelet", 0o755),

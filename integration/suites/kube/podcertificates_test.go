@@ -32,14 +32,24 @@ func withPodCertificates(c *node.Config) {
 	}
 }
 
-// TestFromTheKubelet installs the chart on a node of its own. It tests the certificates that the kubelet requests, and
-// the containers that it reports.
+// TestFromTheKubelet tests the certificates that the kubelet requests, and the containers that it reports.
 func TestFromTheKubelet(t *testing.T) {
 	harness.Slow(t)
+	s, ctx := kubeletNode(t, 15*time.Minute)
+	if err := s.N.Install(ctx, s.Installed); err != nil {
+		t.Fatal(err)
+	}
+	t.Run("containers", func(t *testing.T) { podContainers(kubeletPlay(ctx, t, s)) })
+	t.Run("certificates", func(t *testing.T) { podCertificates(kubeletPlay(ctx, t, s)) })
+}
+
+// kubeletNode starts a node that ends with the test. The caller installs the chart, whose values the stage has.
+func kubeletNode(t *testing.T, limit time.Duration, edits ...func(*node.Config)) (*harness.Stage, context.Context) {
+	t.Helper()
 	harness.NeedRoot(t)
-	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Minute)
-	defer cancel()
-	n, err := harness.StartNode(withPodCertificates)
+	ctx, cancel := context.WithTimeout(context.Background(), limit)
+	t.Cleanup(cancel)
+	n, err := harness.StartNode(slices.Insert(edits, 0, withPodCertificates)...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -54,23 +64,22 @@ func TestFromTheKubelet(t *testing.T) {
 			"logFormat=text", "podCertificates=true", "agent.config={workload: {pod_containers: true}}",
 		},
 	}}
-	defer func() {
+	t.Cleanup(func() {
 		if t.Failed() {
 			t.Log(s.Explain(ctx, fmt.Errorf("the kubelet wrote:\n%s\nthe product wrote:", n.Log("kubelet"))))
 		}
 		n.PowerOff()
-	}()
-	if err := n.Install(ctx, s.Installed); err != nil {
-		t.Fatal(err)
-	}
-	play := func(t *testing.T) *harness.Play {
-		p := &harness.Play{Stage: s, T: t, Ctx: ctx, NS: "t-" + harness.Random(4)}
-		p.Apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: " + p.NS + "}\n")
-		p.Account("default")
-		return p
-	}
-	t.Run("containers", func(t *testing.T) { podContainers(play(t)) })
-	t.Run("certificates", func(t *testing.T) { podCertificates(play(t)) })
+	})
+	return s, ctx
+}
+
+// kubeletPlay gives a test a namespace on the node of kubeletNode.
+func kubeletPlay(ctx context.Context, t *testing.T, s *harness.Stage) *harness.Play {
+	t.Helper()
+	p := &harness.Play{Stage: s, T: t, Ctx: ctx, NS: "t-" + harness.Random(4)}
+	p.Apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: " + p.NS + "}\n")
+	p.Account("default")
+	return p
 }
 
 func mustAdmin(p *harness.Play, line string) string {
@@ -99,29 +108,32 @@ func adminSays(p *harness.Play, line, what string, ok func(out string) bool) {
 	}
 }
 
+// certificatePod returns the manual's pod with a certificate from the kubelet, after pairs of replacements.
+func certificatePod(p *harness.Play, name string, edits ...string) string {
+	return strings.NewReplacer(append(edits,
+		"{name: web}", "{name: "+name+", namespace: "+p.NS+"}", "example.org", harness.KubeDomain,
+		"image: web", "image: "+harness.AppImage+"\n      command: [/pod, pause]",
+		"{runAsNonRoot: true,", "{runAsUser: 1000, runAsNonRoot: true,", // the test's image names no user
+	)...).Replace(documentedYAML(p.T, podsGuide, "## From the kubelet"))
+}
+
+// hasCertificate has a pod verify its chain against the roots in its volume, and that the key belongs to it.
+func hasCertificate(r *harness.RunningPod, id string) {
+	r.P.T.Helper()
+	if out := r.Exec("/pod", "files", "/run/identity"); !strings.HasPrefix(out, "files "+id+" ") {
+		r.P.T.Errorf("pod %s has %q, want %s", r.Pod.Name, out, id)
+	}
+}
+
 func podCertificates(p *harness.Play) {
 	t, domain := p.T, "spiffe://"+harness.KubeDomain
-	pod := func(name string, edits ...string) string {
-		return strings.NewReplacer(append(edits,
-			"{name: web}", "{name: "+name+", namespace: "+p.NS+"}", "example.org", harness.KubeDomain,
-			"image: web", "image: "+harness.AppImage+"\n      command: [/pod, pause]",
-			"{runAsNonRoot: true,", "{runAsUser: 1000, runAsNonRoot: true,", // the test's image names no user
-		)...).Replace(documentedYAML(t, podsGuide, "## From the kubelet"))
-	}
-	// The pod verifies its chain against the roots in its volume, and that the key belongs to it.
-	has := func(r *harness.RunningPod, id string) {
-		t.Helper()
-		if out := r.Exec("/pod", "files", "/run/identity"); !strings.HasPrefix(out, "files "+id+" ") {
-			t.Errorf("pod %s has %q, want %s", r.Pod.Name, out, id)
-		}
-	}
-	has(p.Start("web", pod("web")), domain+"/ns/"+p.NS+"/sa/default")
+	hasCertificate(p.Start("web", certificatePod(p, "web")), domain+"/ns/"+p.NS+"/sa/default")
 	adminSays(p, "audit query -o json", "who asked", func(out string) bool {
 		return strings.Contains(out, "PodCertificateRequest main/"+p.NS+"/") &&
 			strings.Contains(out, "k8s:pod-name:web")
 	})
 
-	p.Apply(pod("p521", "ECDSAP256", "ECDSAP521"))
+	p.Apply(certificatePod(p, "p521", "ECDSAP256", "ECDSAP521"))
 
 	// A request that is refused stays pending, and is answered once the entry allows it.
 	var entry struct{ ID string }
@@ -129,16 +141,17 @@ func podCertificates(p *harness.Play) {
 		"--x509-ttl 10m --id "+domain+"/brief")), &entry); err != nil {
 		t.Fatal(err)
 	}
-	brief := pod("brief", "keyType: ECDSAP256", "keyType: ED25519\n              maxExpirationSeconds: 3600")
+	brief := certificatePod(p, "brief",
+		"keyType: ECDSAP256", "keyType: ED25519\n              maxExpirationSeconds: 3600")
 	p.Apply(brief)
 	p.Event("brief", "CertificatePending", "requires at least an hour")
 	mustAdmin(p, "entry update "+entry.ID+" --x509-ttl 2h")
-	has(p.Start("brief", brief), domain+"/brief")
+	hasCertificate(p.Start("brief", brief), domain+"/brief")
 	p.Event("p521", "FailedMount", "UnsupportedKeyType")
 
 	// The next leader signs, and a rotation waits for what the last one has signed.
 	mustAdmin(p, "cluster transfer-leader")
-	has(p.Start("later", pod("later")), domain+"/ns/"+p.NS+"/sa/default")
+	hasCertificate(p.Start("later", certificatePod(p, "later")), domain+"/ns/"+p.NS+"/sa/default")
 	mustAdmin(p, "bundle rotate --taint")
 	adminSays(p, "bundle status --kind x509 -o json", "that kubelets get time to refresh the bundle",
 		func(out string) bool { return strings.Contains(out, `"publishing"`) })

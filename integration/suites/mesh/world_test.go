@@ -32,13 +32,13 @@ type meshPlay struct {
 }
 
 // newMeshCluster starts a Kubernetes that ends with the test, and gives it the applications' images.
-func newMeshCluster(t *testing.T, domain string) *meshPlay {
+func newMeshCluster(t *testing.T, domain string, kubeletFlags ...string) *meshPlay {
 	t.Helper()
-	return newMeshNodes(t, domain, 1)
+	return newMeshNodes(t, domain, 1, kubeletFlags...)
 }
 
 // newMeshNodes is newMeshCluster with so many nodes and members. Several nodes also have host ports.
-func newMeshNodes(t *testing.T, domain string, count int) *meshPlay {
+func newMeshNodes(t *testing.T, domain string, count int, kubeletFlags ...string) *meshPlay {
 	t.Helper()
 	harness.NeedRoot(t)
 	harness.NeedPrograms(t, "nft", "psql", "curl")
@@ -48,6 +48,7 @@ func newMeshNodes(t *testing.T, domain string, count int) *meshPlay {
 	}
 	n, err := harness.StartNode(func(c *node.Config) {
 		c.Services, c.HostPorts, c.Issuer = true, count > 1, "https://kubernetes."+domain
+		c.KubeletFlags = kubeletFlags
 	})
 	if err != nil {
 		t.Fatal(err)
