@@ -7,8 +7,6 @@ import (
 	"strings"
 	"unicode"
 
-	"countersign.io/countersign/api"
-	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
@@ -82,25 +80,6 @@ func (n Names) Sentence(e *audit.Event) string {
 		phrase += " " + times(e.Count)
 	}
 	return who + " " + phrase + through
-}
-
-// OfEvent is Sentence for a record of the Insight API.
-func OfEvent(e *adminv1.Event) string {
-	r := audit.Event{
-		Action: audit.Action(e.Action), Outcome: audit.Outcome(e.Outcome), Who: audit.Who{Kind: e.WhoKind},
-		Subjects: e.Subjects, Count: e.Count, Time: api.TimeFromWire(e.Time),
-	}
-	if uid, ok := strings.CutPrefix(e.Who, "uid "); ok {
-		r.Who.UID = uid
-	} else if strings.Contains(e.Who, "/") {
-		r.Who.ID = e.Who
-	} else {
-		r.Who.Address = e.Who
-	}
-	for key, value := range e.Details {
-		r.Details = append(r.Details, audit.Detail{Key: key, Value: value})
-	}
-	return Names{e.TrustDomain, e.NodeNames}.Sentence(&r)
 }
 
 // splitSubjects returns the identities for which the caller acted, and the other subjects. The subject of a refused
