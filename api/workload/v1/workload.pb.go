@@ -635,10 +635,12 @@ func (x *X509SVID) GetEntryDigest() []byte {
 }
 
 type IssueJWTRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Evidence      *Evidence              `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
-	Audience      []string               `protobuf:"bytes,2,rep,name=audience,proto3" json:"audience,omitempty"`
-	SpiffeId      string                 `protobuf:"bytes,3,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"` // empty: every identity
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Evidence *Evidence              `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
+	Audience []string               `protobuf:"bytes,2,rep,name=audience,proto3" json:"audience,omitempty"`
+	SpiffeId string                 `protobuf:"bytes,3,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"` // empty: every identity
+	// Further requests with the same evidence and spiffe_id: at most 49, and none without a certificate.
+	More          []*IssueJWTRequest_More `protobuf:"bytes,4,rep,name=more,proto3" json:"more,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -694,12 +696,21 @@ func (x *IssueJWTRequest) GetSpiffeId() string {
 	return ""
 }
 
+func (x *IssueJWTRequest) GetMore() []*IssueJWTRequest_More {
+	if x != nil {
+		return x.More
+	}
+	return nil
+}
+
 type IssueJWTResponse struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Svids          []*JWTSVID             `protobuf:"bytes,1,rep,name=svids,proto3" json:"svids,omitempty"`
-	Revision       uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
-	Bundle         *Bundle                `protobuf:"bytes,3,opt,name=bundle,proto3" json:"bundle,omitempty"`                                         // only for a caller without a certificate
-	BundleSequence uint64                 `protobuf:"varint,30,opt,name=bundle_sequence,json=bundleSequence,proto3" json:"bundle_sequence,omitempty"` // read after revision
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Svids    []*JWTSVID             `protobuf:"bytes,1,rep,name=svids,proto3" json:"svids,omitempty"`
+	Revision uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	Bundle   *Bundle                `protobuf:"bytes,3,opt,name=bundle,proto3" json:"bundle,omitempty"` // only for a caller without a certificate
+	// The answers to the further requests, in their order. A member may stop early, and the caller then repeats the rest.
+	More           []*IssueJWTResponse_More `protobuf:"bytes,4,rep,name=more,proto3" json:"more,omitempty"`
+	BundleSequence uint64                   `protobuf:"varint,30,opt,name=bundle_sequence,json=bundleSequence,proto3" json:"bundle_sequence,omitempty"` // read after revision
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -751,6 +762,13 @@ func (x *IssueJWTResponse) GetRevision() uint64 {
 func (x *IssueJWTResponse) GetBundle() *Bundle {
 	if x != nil {
 		return x.Bundle
+	}
+	return nil
+}
+
+func (x *IssueJWTResponse) GetMore() []*IssueJWTResponse_More {
+	if x != nil {
+		return x.More
 	}
 	return nil
 }
@@ -1231,6 +1249,94 @@ func (x *WITSVID) GetToken() string {
 	return ""
 }
 
+type IssueJWTRequest_More struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Audience      []string               `protobuf:"bytes,1,rep,name=audience,proto3" json:"audience,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *IssueJWTRequest_More) Reset() {
+	*x = IssueJWTRequest_More{}
+	mi := &file_api_workload_v1_workload_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *IssueJWTRequest_More) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*IssueJWTRequest_More) ProtoMessage() {}
+
+func (x *IssueJWTRequest_More) ProtoReflect() protoreflect.Message {
+	mi := &file_api_workload_v1_workload_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use IssueJWTRequest_More.ProtoReflect.Descriptor instead.
+func (*IssueJWTRequest_More) Descriptor() ([]byte, []int) {
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{9, 0}
+}
+
+func (x *IssueJWTRequest_More) GetAudience() []string {
+	if x != nil {
+		return x.Audience
+	}
+	return nil
+}
+
+type IssueJWTResponse_More struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Svids         []*JWTSVID             `protobuf:"bytes,1,rep,name=svids,proto3" json:"svids,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *IssueJWTResponse_More) Reset() {
+	*x = IssueJWTResponse_More{}
+	mi := &file_api_workload_v1_workload_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *IssueJWTResponse_More) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*IssueJWTResponse_More) ProtoMessage() {}
+
+func (x *IssueJWTResponse_More) ProtoReflect() protoreflect.Message {
+	mi := &file_api_workload_v1_workload_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use IssueJWTResponse_More.ProtoReflect.Descriptor instead.
+func (*IssueJWTResponse_More) Descriptor() ([]byte, []int) {
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{10, 0}
+}
+
+func (x *IssueJWTResponse_More) GetSvids() []*JWTSVID {
+	if x != nil {
+		return x.Svids
+	}
+	return nil
+}
+
 // Ending is an authority that is still trusted and signs no longer.
 type Bundle_Ending struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1243,7 +1349,7 @@ type Bundle_Ending struct {
 
 func (x *Bundle_Ending) Reset() {
 	*x = Bundle_Ending{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[17]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1255,7 +1361,7 @@ func (x *Bundle_Ending) String() string {
 func (*Bundle_Ending) ProtoMessage() {}
 
 func (x *Bundle_Ending) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[17]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1346,16 +1452,22 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\vfingerprint\x18\t \x01(\x06R\vfingerprint\x12\x12\n" +
 	"\x04kept\x18\n" +
 	" \x01(\bR\x04kept\x12!\n" +
-	"\fentry_digest\x18\v \x01(\fR\ventryDigest\"\x89\x01\n" +
+	"\fentry_digest\x18\v \x01(\fR\ventryDigest\"\xf0\x01\n" +
 	"\x0fIssueJWTRequest\x12=\n" +
 	"\bevidence\x18\x01 \x01(\v2!.countersign.workload.v1.EvidenceR\bevidence\x12\x1a\n" +
 	"\baudience\x18\x02 \x03(\tR\baudience\x12\x1b\n" +
-	"\tspiffe_id\x18\x03 \x01(\tR\bspiffeId\"\xc8\x01\n" +
+	"\tspiffe_id\x18\x03 \x01(\tR\bspiffeId\x12A\n" +
+	"\x04more\x18\x04 \x03(\v2-.countersign.workload.v1.IssueJWTRequest.MoreR\x04more\x1a\"\n" +
+	"\x04More\x12\x1a\n" +
+	"\baudience\x18\x01 \x03(\tR\baudience\"\xcc\x02\n" +
 	"\x10IssueJWTResponse\x126\n" +
 	"\x05svids\x18\x01 \x03(\v2 .countersign.workload.v1.JWTSVIDR\x05svids\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x127\n" +
-	"\x06bundle\x18\x03 \x01(\v2\x1f.countersign.workload.v1.BundleR\x06bundle\x12'\n" +
-	"\x0fbundle_sequence\x18\x1e \x01(\x04R\x0ebundleSequence\"\x86\x02\n" +
+	"\x06bundle\x18\x03 \x01(\v2\x1f.countersign.workload.v1.BundleR\x06bundle\x12B\n" +
+	"\x04more\x18\x04 \x03(\v2..countersign.workload.v1.IssueJWTResponse.MoreR\x04more\x12'\n" +
+	"\x0fbundle_sequence\x18\x1e \x01(\x04R\x0ebundleSequence\x1a>\n" +
+	"\x04More\x126\n" +
+	"\x05svids\x18\x01 \x03(\v2 .countersign.workload.v1.JWTSVIDR\x05svids\"\x86\x02\n" +
 	"\aJWTSVID\x12\x19\n" +
 	"\bentry_id\x18\x01 \x01(\tR\aentryId\x12%\n" +
 	"\x0eentry_revision\x18\x02 \x01(\x04R\rentryRevision\x12\x1b\n" +
@@ -1419,7 +1531,7 @@ func file_api_workload_v1_workload_proto_rawDescGZIP() []byte {
 	return file_api_workload_v1_workload_proto_rawDescData
 }
 
-var file_api_workload_v1_workload_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_api_workload_v1_workload_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_api_workload_v1_workload_proto_goTypes = []any{
 	(*CheckPeersRequest)(nil),     // 0: countersign.workload.v1.CheckPeersRequest
 	(*CheckPeersResponse)(nil),    // 1: countersign.workload.v1.CheckPeersResponse
@@ -1438,8 +1550,10 @@ var file_api_workload_v1_workload_proto_goTypes = []any{
 	(*IssueWITRequest)(nil),       // 14: countersign.workload.v1.IssueWITRequest
 	(*IssueWITResponse)(nil),      // 15: countersign.workload.v1.IssueWITResponse
 	(*WITSVID)(nil),               // 16: countersign.workload.v1.WITSVID
-	(*Bundle_Ending)(nil),         // 17: countersign.workload.v1.Bundle.Ending
-	(*timestamppb.Timestamp)(nil), // 18: google.protobuf.Timestamp
+	(*IssueJWTRequest_More)(nil),  // 17: countersign.workload.v1.IssueJWTRequest.More
+	(*IssueJWTResponse_More)(nil), // 18: countersign.workload.v1.IssueJWTResponse.More
+	(*Bundle_Ending)(nil),         // 19: countersign.workload.v1.Bundle.Ending
+	(*timestamppb.Timestamp)(nil), // 20: google.protobuf.Timestamp
 }
 var file_api_workload_v1_workload_proto_depIdxs = []int32{
 	2,  // 0: countersign.workload.v1.CheckPeersRequest.evidence:type_name -> countersign.workload.v1.Evidence
@@ -1450,31 +1564,34 @@ var file_api_workload_v1_workload_proto_depIdxs = []int32{
 	12, // 5: countersign.workload.v1.IssueX509Response.federated:type_name -> countersign.workload.v1.Bundle
 	7,  // 6: countersign.workload.v1.X509Result.error:type_name -> countersign.workload.v1.Error
 	8,  // 7: countersign.workload.v1.X509Result.svids:type_name -> countersign.workload.v1.X509SVID
-	18, // 8: countersign.workload.v1.X509SVID.not_before:type_name -> google.protobuf.Timestamp
-	18, // 9: countersign.workload.v1.X509SVID.not_after:type_name -> google.protobuf.Timestamp
+	20, // 8: countersign.workload.v1.X509SVID.not_before:type_name -> google.protobuf.Timestamp
+	20, // 9: countersign.workload.v1.X509SVID.not_after:type_name -> google.protobuf.Timestamp
 	2,  // 10: countersign.workload.v1.IssueJWTRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	11, // 11: countersign.workload.v1.IssueJWTResponse.svids:type_name -> countersign.workload.v1.JWTSVID
-	12, // 12: countersign.workload.v1.IssueJWTResponse.bundle:type_name -> countersign.workload.v1.Bundle
-	18, // 13: countersign.workload.v1.JWTSVID.issued_at:type_name -> google.protobuf.Timestamp
-	18, // 14: countersign.workload.v1.JWTSVID.expires_at:type_name -> google.protobuf.Timestamp
-	13, // 15: countersign.workload.v1.Bundle.jwt_authorities:type_name -> countersign.workload.v1.JWTKey
-	17, // 16: countersign.workload.v1.Bundle.ending:type_name -> countersign.workload.v1.Bundle.Ending
-	13, // 17: countersign.workload.v1.Bundle.spire_jwt_authorities:type_name -> countersign.workload.v1.JWTKey
-	2,  // 18: countersign.workload.v1.IssueWITRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	16, // 19: countersign.workload.v1.IssueWITResponse.svids:type_name -> countersign.workload.v1.WITSVID
-	3,  // 20: countersign.workload.v1.Workload.IssueX509:input_type -> countersign.workload.v1.IssueX509Request
-	9,  // 21: countersign.workload.v1.Workload.IssueJWT:input_type -> countersign.workload.v1.IssueJWTRequest
-	14, // 22: countersign.workload.v1.Workload.IssueWIT:input_type -> countersign.workload.v1.IssueWITRequest
-	0,  // 23: countersign.workload.v1.Workload.CheckPeers:input_type -> countersign.workload.v1.CheckPeersRequest
-	5,  // 24: countersign.workload.v1.Workload.IssueX509:output_type -> countersign.workload.v1.IssueX509Response
-	10, // 25: countersign.workload.v1.Workload.IssueJWT:output_type -> countersign.workload.v1.IssueJWTResponse
-	15, // 26: countersign.workload.v1.Workload.IssueWIT:output_type -> countersign.workload.v1.IssueWITResponse
-	1,  // 27: countersign.workload.v1.Workload.CheckPeers:output_type -> countersign.workload.v1.CheckPeersResponse
-	24, // [24:28] is the sub-list for method output_type
-	20, // [20:24] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	17, // 11: countersign.workload.v1.IssueJWTRequest.more:type_name -> countersign.workload.v1.IssueJWTRequest.More
+	11, // 12: countersign.workload.v1.IssueJWTResponse.svids:type_name -> countersign.workload.v1.JWTSVID
+	12, // 13: countersign.workload.v1.IssueJWTResponse.bundle:type_name -> countersign.workload.v1.Bundle
+	18, // 14: countersign.workload.v1.IssueJWTResponse.more:type_name -> countersign.workload.v1.IssueJWTResponse.More
+	20, // 15: countersign.workload.v1.JWTSVID.issued_at:type_name -> google.protobuf.Timestamp
+	20, // 16: countersign.workload.v1.JWTSVID.expires_at:type_name -> google.protobuf.Timestamp
+	13, // 17: countersign.workload.v1.Bundle.jwt_authorities:type_name -> countersign.workload.v1.JWTKey
+	19, // 18: countersign.workload.v1.Bundle.ending:type_name -> countersign.workload.v1.Bundle.Ending
+	13, // 19: countersign.workload.v1.Bundle.spire_jwt_authorities:type_name -> countersign.workload.v1.JWTKey
+	2,  // 20: countersign.workload.v1.IssueWITRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	16, // 21: countersign.workload.v1.IssueWITResponse.svids:type_name -> countersign.workload.v1.WITSVID
+	11, // 22: countersign.workload.v1.IssueJWTResponse.More.svids:type_name -> countersign.workload.v1.JWTSVID
+	3,  // 23: countersign.workload.v1.Workload.IssueX509:input_type -> countersign.workload.v1.IssueX509Request
+	9,  // 24: countersign.workload.v1.Workload.IssueJWT:input_type -> countersign.workload.v1.IssueJWTRequest
+	14, // 25: countersign.workload.v1.Workload.IssueWIT:input_type -> countersign.workload.v1.IssueWITRequest
+	0,  // 26: countersign.workload.v1.Workload.CheckPeers:input_type -> countersign.workload.v1.CheckPeersRequest
+	5,  // 27: countersign.workload.v1.Workload.IssueX509:output_type -> countersign.workload.v1.IssueX509Response
+	10, // 28: countersign.workload.v1.Workload.IssueJWT:output_type -> countersign.workload.v1.IssueJWTResponse
+	15, // 29: countersign.workload.v1.Workload.IssueWIT:output_type -> countersign.workload.v1.IssueWITResponse
+	1,  // 30: countersign.workload.v1.Workload.CheckPeers:output_type -> countersign.workload.v1.CheckPeersResponse
+	27, // [27:31] is the sub-list for method output_type
+	23, // [23:27] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_api_workload_v1_workload_proto_init() }
@@ -1488,7 +1605,7 @@ func file_api_workload_v1_workload_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_workload_v1_workload_proto_rawDesc), len(file_api_workload_v1_workload_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
