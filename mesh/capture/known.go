@@ -17,9 +17,11 @@ import (
 const (
 	// knownFor is how long a destination stays known after the last connection to it began.
 	knownFor = 10 * time.Minute
-	// deadFor is how long the outcome of a dial counts. The proxy dials again sooner while the agent is away.
-	deadFor  = 5 * time.Second
-	maxKnown = 1 << 14 // in each IP family; connections to further destinations are held
+	// deadFor is how long a destination stays dead after the last dial, unless it accepts.
+	deadFor = 10 * time.Minute
+	// acceptedFor exceeds the time that the proxy takes to begin the dial for a connection that it has accepted.
+	acceptedFor = time.Minute
+	maxKnown    = 1 << 14 // in each IP family; connections to further destinations are held
 
 	// The bits of the mark of a program's connection.
 	knownMark  = 1 << 22 // its destination is known
@@ -43,7 +45,7 @@ func destinationSets(loopback netip.Addr) (known, accepted, dead nftables.Set) {
 			Dynamic: true, HasTimeout: true, Timeout: timeout, Size: maxKnown,
 		}
 	}
-	return set(10, "known", knownFor), set(20, "accepted", deadFor), set(30, "dead", deadFor)
+	return set(10, "known", knownFor), set(20, "accepted", acceptedFor), set(30, "dead", deadFor)
 }
 
 // knownChains marks the connections to known destinations. Both chains see the address that the program dialled: the
@@ -58,10 +60,13 @@ func destinationSets(loopback netip.Addr) (known, accepted, dead nftables.Set) {
 // connection before the proxy can, or even before the proxy hears of it. It would otherwise keep a dead destination
 // known for ever.
 //
-// A destination is dead if the proxy has just dialled it, and no connection to it has just been accepted. That covers
-// a refusal, an ICMP error and silence. The proxy does not hear of a connect that the kernel refuses, so a destination
-// stays dead only while the proxy keeps dialling it in vain (Proxy.Redial). The dial for a connection that the proxy
-// has accepted makes nothing dead, so one failing pod cannot take its whole Service away.
+// A destination is dead from the proxy's first SYN until it accepts. That covers a refusal, an ICMP error and silence.
+// The dial for a connection that the proxy has accepted makes nothing dead, so one failing pod cannot take its whole
+// Service away.
+//
+// The proxy does not hear of a connect that the kernel refuses, so it finds a server that has started by dialling on
+// its own (Proxy.Redial). The refusals must not depend on those dials, because a proxy makes none if it has restarted
+// or the agent hangs. One accepted connect would then end the refusals for as long as the client keeps calling.
 func knownChains(r *request) []chain {
 	var (
 		accept, _, _   = verdicts()
@@ -111,8 +116,8 @@ func knownChains(r *request) []chain {
 		dials = append(dials,
 			[]step{program, family, to, isIn(known, true), setMark(knownMark)},
 			[]step{program, family, to, isIn(dead, true), setMark(deadMark)},
-			[]step{proxy, family, to, isIn(accepted, false), change(dead, unix.NFT_DYNSET_OP_UPDATE)},
-			[]step{proxy, repeated, family, to, forget})
+			[]step{proxy, repeated, family, to, forget, accept},
+			[]step{proxy, family, to, isIn(accepted, false), change(dead, unix.NFT_DYNSET_OP_UPDATE)})
 		replies = append(replies,
 			[]step{hasFlags(flagSYN, flagSYN), family, from, change(known, unix.NFT_DYNSET_OP_UPDATE)},
 			[]step{hasFlags(flagRST, flagRST), family, from, forget})

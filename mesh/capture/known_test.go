@@ -262,22 +262,69 @@ func TestADeadDestinationIsRefusedWithoutTheAgent(t *testing.T) {
 	wantAll(":94", "out far")
 }
 
-// A proxy of 0.11.0 does not redial, and neither does one that has restarted during the outage.
-func TestADeadDestinationIsReachedIfNobodyRedials(t *testing.T) {
+// Nobody redials while the agent hangs, after a restart of the proxy, or in the first moments of an outage. A client's
+// last call may also have been long before that.
+func TestADeadDestinationIsRefusedIfNobodyRedials(t *testing.T) {
 	t.Parallel()
 	pod, far := newPair(t)
 	pod.capture(validRequest())
-	pod.startProxy()
-	const address = "192.0.2.2:90"
-	pod.want(mesh.ProxyUser, address, "refused")
-	pod.want(programUser, address, "refused")
-
-	far.greet("far", 90)
-	for end := time.Now().Add(patience); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
-		if c, _ := pod.open(net.Dialer{}, programUser, address); c != nil {
-			c.Close()
-			break
+	stopProxy := pod.startProxy()
+	far.greet("far", 80)
+	for _, f := range families {
+		for _, port := range []string{":90", ":91", ":92"} {
+			pod.want(mesh.ProxyUser, f.far+port, "refused")
 		}
 	}
-	pod.want(programUser, address, "out far")
+	wantFallback := func(port string) {
+		t.Helper()
+		for _, f := range families {
+			pod.want(programUser, f.far+port, "refused")
+			pod.want(programUser, f.far+":80", "out far")
+		}
+	}
+
+	// The agent hangs, so each connect to a new destination takes a second, and the dials above grow old.
+	var agent relay
+	queue := pod.openQueue(&agent)
+	for range 3 {
+		wantFallback(":90")
+	}
+
+	queue.Close()
+	agent.stop()
+	wantFallback(":91")
+
+	stopProxy()
+	pod.startProxy()
+	wantFallback(":92")
+}
+
+// The proxy does not redial after the failure of a call that it has accepted, however long that call's dial takes.
+func TestARepeatedSYNMakesNothingDead(t *testing.T) {
+	t.Parallel()
+	pod, far := newLearning(t)
+	pod.relay.stop()
+	far.run("nft", `table inet closed { chain c { type filter hook input priority 0
+		tcp dport 91 drop
+	}; }`, "-f", "-")
+	// This stands for the time that passes between the first SYN and a later one.
+	pod.run("nft", `table inet countersign_hold { chain expire { type filter hook output priority 10
+		tcp dport 91 delete @accepted4 { ip daddr . tcp dport }
+	}; }`, "-f", "-")
+
+	const address = "192.0.2.2:91"
+	dialInVain := func(timeout time.Duration) {
+		t.Helper()
+		if _, err := pod.dialWith(net.Dialer{Timeout: timeout}, mesh.ProxyUser, address); err == nil {
+			t.Fatal("the silent destination has accepted")
+		}
+	}
+	pod.call(address, thenReset)
+	dialInVain(1500 * time.Millisecond)
+	pod.call(address, thenReset)
+
+	// The second of these dials belongs to no call that the proxy has accepted.
+	dialInVain(answerWithin)
+	dialInVain(answerWithin)
+	pod.want(programUser, address, "refused")
 }

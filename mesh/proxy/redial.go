@@ -11,14 +11,13 @@ import (
 )
 
 const (
-	// A redial and the pause after it must each be well below deadFor in mesh/capture.
 	redialPause, redialTimeout = time.Second, 2 * time.Second
-	// failedFor is how recent a failure must be at the start of Redial.
+	// failedFor is how recent a failure must be at the start of Redial. It equals deadFor in mesh/capture.
 	failedFor = 10 * time.Minute
 	maxFailed = 64
 )
 
-// failedDial is the last predial to an address, if the destination did not accept it.
+// failedDial is the last predial or redial to an address, if the destination did not accept it.
 type failedDial struct {
 	to   netip.AddrPort
 	conn *conn
@@ -41,9 +40,9 @@ func (all *predials) noteDial(d failedDial, failed bool) {
 // Redial takes the place of Predial while the agent is away, until stop is called. It keeps dialling each address
 // whose last predial has failed, until that address accepts.
 //
-// The pod's rules watch these dials, and refuse the program's connects to an address for as long as the dials fail. So
-// a client still goes on to its next address, and a server that starts is reached after the next dial. The program has
-// not made these calls, so they are not recorded and carry no data.
+// The pod's rules refuse the program's connects to such an address, so that a client still goes on to its next one.
+// They watch these dials, so a server that starts is reached after the next dial. The program has not made these
+// calls, so they are not recorded and carry no data.
 func (p *Proxy) Redial(ctx context.Context) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
@@ -69,8 +68,10 @@ func (p *Proxy) redial(ctx context.Context, d failedDial) {
 	}
 
 	for d.conn.decide(p.state.Load(), nil, p.cfg.Now()).Verdict != intention.Denied {
-		if s, err := d.conn.newSocket(ctx, d.to.String(), redialTimeout); err == nil {
-			p.predials.noteDial(d, false)
+		s, err := d.conn.newSocket(ctx, d.to.String(), redialTimeout)
+		d.at = p.cfg.Now()
+		p.predials.noteDial(d, err != nil)
+		if err == nil {
 			s.reset()
 			return
 		}

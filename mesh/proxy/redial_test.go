@@ -106,6 +106,20 @@ func TestRedialTakesOnlyRecentFailuresThatAreStillAllowed(t *testing.T) {
 	}
 }
 
+// Each redial makes the pod's rules refuse the address for longer, so the next outage must redial it too.
+func TestAFailedRedialCountsAsAFailure(t *testing.T) {
+	t.Parallel()
+	r := newRedialling(t)
+	const to = "192.0.2.1:80"
+	r.call(to, syscall.ECONNREFUSED)
+	for outage := range 3 {
+		r.ahead.Add(int64(failedFor / 2))
+		if got := r.oneRound(); !slices.Equal(got, []string{to}) {
+			t.Errorf("in outage %d it dialled %v, want %s", outage+1, got, to)
+		}
+	}
+}
+
 func TestRedialFollowsAnIntentionThatChangedAfterTheFailure(t *testing.T) {
 	t.Parallel()
 	const to = "192.0.2.1:80"

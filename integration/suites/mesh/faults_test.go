@@ -97,10 +97,8 @@ func meshAgentAway(p *meshPlay, client *meshPod, load *harness.RunningPod) {
 	onNodesWith(`"yes"`)
 	_, err := p.N.WaitReady(p.Ctx, "countersign", agents, 0)
 	p.must(err)
-	// A client can go on to its next address for longer than the kernel remembers one dial. A new server is reached.
-	for end := time.Now().Add(10 * time.Second); time.Now().Before(end) && retry.Sleep(p.Ctx, time.Second); {
-		connectFails()
-	}
+	// A client can go on to its next address, and a new server is reached.
+	connectFails()
 	client.reaches(byHTTP(p.serveBeyondAt(late)))
 	// A new pod's program does not start before the mesh: its first call succeeds, and is not in plaintext.
 	p.deploy(meshApp{name: "early", spec: "restartPolicy: Never", containers: []string{
