@@ -43,8 +43,8 @@ func (b *BundleConfig) first() string {
 	return b.Namespace
 }
 
-// bundles publishes the trust domain's bundle as ConfigMaps, and reverts changes to them. Publication is no
-// acknowledgement: a rotation neither knows their readers nor waits for them.
+// bundles publishes the trust domain's bundle as ConfigMaps, and reverts changes to them. Their readers
+// acknowledge nothing, so a rotation gives them a fixed time.
 type bundles struct {
 	cfg    *Config
 	client client.Client

@@ -138,10 +138,11 @@ func (s *Gates) sequenceGate(ctx context.Context, sequence uint64, now time.Time
 
 // fetchTime returns how long a new key must be published for all who poll, and names the slowest of them.
 func (s *Gates) fetchTime(kind identity.AuthorityKind, newRoot bool) (longest time.Duration, who string) {
-	if s.cfg.PublishAhead != nil {
+	// Only roots are published, so there is nothing to fetch for an X.509 authority under the same root.
+	if s.cfg.PublishAhead != nil && (newRoot || kind == identity.AuthorityJWT) {
 		longest = s.cfg.PublishAhead(kind)
 	}
-	who = "federated trust domains"
+	who = "kubelets, federated trust domains"
 	for _, h := range s.cfg.Holders.Outside(kind) {
 		if h.FetchTime > longest && (newRoot || h.Kind != rollout.ACME) {
 			longest, who = h.FetchTime, string(h.Kind)+" "+h.Name

@@ -58,6 +58,23 @@ func TestRotationWaitsForACMEHosts(t *testing.T) {
 	}
 }
 
+// An upstream CA may issue intermediates that last for less time than a kubelet takes to refresh the bundle.
+func TestOnlyANewRootOrJWTKeyMustBePublishedAhead(t *testing.T) {
+	gates := newRotor(t).srv.cfg.Gates
+	gates.cfg.PublishAhead = func(identity.AuthorityKind) time.Duration { return time.Minute }
+	for _, c := range []struct {
+		kind    identity.AuthorityKind
+		newRoot bool
+		want    time.Duration
+	}{
+		{x509Kind, true, time.Minute}, {x509Kind, false, 0}, {identity.AuthorityJWT, false, time.Minute},
+	} {
+		if got, _ := gates.fetchTime(c.kind, c.newRoot); got != c.want {
+			t.Errorf("%s, with a new root: %t, waits for %v, want %v", c.kind, c.newRoot, got, c.want)
+		}
+	}
+}
+
 func TestCheckNamesStrandedHolders(t *testing.T) {
 	for _, compromised := range []bool{true, false} {
 		r := newRotor(t)

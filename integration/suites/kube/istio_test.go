@@ -186,7 +186,7 @@ func rotateUnderIstio(p *harness.Play, client *harness.RunningPod) {
 	if _, err := p.N.WaitReady(p.Ctx, "countersign", "app.kubernetes.io/name=countersign-agent", 1); err != nil {
 		p.T.Fatal(err)
 	}
-	m.OK(istioAdmin + "bundle rotate --watch --timeout 5m 2>&1")
+	m.OK(istioAdmin + "bundle rotate --ignore publishing --watch --timeout 5m 2>&1")
 	newRoots := m.OK(istioAdmin + "bundle show --format pem")
 	client.Until("answers after the rotation", len(client.Seen())+2, served)
 

@@ -71,7 +71,9 @@ func TestIstioMove(t *testing.T) {
 	p.Installed.ValuesFile = ""
 	p.Install()
 	m.OK("kubectl rollout status -n countersign statefulset/countersign")
-	m.OK(rotate)
+	// No pod mounts the published bundle, so the rotation need not wait for the kubelets.
+	const skipWait = istioAdmin + "bundle change --kind x509 --ignore publishing"
+	m.OK(strings.TrimSpace(rotate) + " & for try in {1..30}; do " + skipWait + " && break; sleep 1; done; wait $!")
 	m.OK("set -e\n" + finish)
 	newClient.wantNoFailure()
 

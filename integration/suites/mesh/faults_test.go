@@ -42,7 +42,7 @@ func meshUnderLoad(p *meshPlay) {
 	unharmed("a root rotation and a rolled Deployment", func() {
 		before := p.countersign("bundle", "show", "--format", "pem")
 		// The deadline ends the wait for the SVIDs of pods that have ended meanwhile.
-		p.countersign("bundle", "rotate", "--use-deadline", "80s")
+		p.countersign("bundle", "rotate", "--use-deadline", "80s", "--ignore", "publishing")
 		p.restart("deployment/web")
 		p.ready("web", 2)
 		p.countersign("bundle", "status", "--kind", "x509", "--watch")
