@@ -73,6 +73,9 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	if len(args) == 1 && args[0] == "play-pod" {
 		return exit(stderr, playPod(ctx, stdout))
 	}
+	if len(args) >= 3 && args[0] == "play-caller" {
+		return exit(stderr, playCaller(ctx, stdout, args[1], args[2:]))
+	}
 	if len(args) == 3 && args[0] == "play-envoys" {
 		return exit(stderr, playEnvoys(ctx, stdout, args[1], args[2]))
 	}
@@ -177,6 +180,7 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 			{[]string{"agent-start", "agent-memory"}, b.agentStart},
 			{[]string{"failover-write", "failover-issue"}, b.failover},
 		}},
+		{"", []group{{socketKeys(false), b.socket}}},
 		{"", []group{{[]string{"commits"}, b.commits}}},
 		{"", []group{{[]string{"apply"}, b.apply}}},
 		{"", []group{{[]string{"scopes"}, b.scopes}}},

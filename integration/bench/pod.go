@@ -1,20 +1,17 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"io"
 	"os"
-	"strconv"
-	"strings"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/proto/spiffe/workload"
 )
 
-// playPod is one pod: it connects to the agent's socket, takes its first X.509-SVID, and says how many nanoseconds that
-// took.
+// playPod is one pod or plain process: it connects to the agent's socket, takes its first X.509-SVID, and says how many
+// nanoseconds that took.
 func playPod(ctx context.Context, stdout io.Writer) error {
 	ctx, cancel := context.WithTimeout(asWorkload(ctx), 30*time.Second)
 	defer cancel()
@@ -46,10 +43,6 @@ func (b *bench) firstSVID(ctx context.Context, s *stage) error {
 	if err != nil {
 		return err
 	}
-	self, err := os.Executable()
-	if err != nil {
-		return fmt.Errorf("finding this program: %w", err)
-	}
 	var samples []float64
 	warm, n := 5, b.n(200, 50)
 	for i := range warm + n {
@@ -58,23 +51,13 @@ func (b *bench) firstSVID(ctx context.Context, s *stage) error {
 		if err != nil {
 			return err
 		}
-		var out bytes.Buffer
-		p, err := s.c.Start(name, []string{"SPIFFE_ENDPOINT_SOCKET=" + a.Endpoint(), "COUNTERSIGN_DEV_POD=" + token,
-			"BENCH_WANT=spiffe://" + trustDomain + "/ns/shop/sa/" + name}, &out, self, "play-pod")
+		env := append(callerEnv(a.Endpoint(), "/ns/shop/sa/"+name), "COUNTERSIGN_DEV_POD="+token)
+		took, err := timeFirstSVID(ctx, s.c, env)
 		if err != nil {
-			return err
-		}
-		select {
-		case <-p.Done():
-		case <-ctx.Done():
-			return ctx.Err()
-		}
-		took, err := strconv.ParseInt(strings.TrimSpace(out.String()), 10, 64)
-		if p.Code() != 0 || err != nil {
-			return fmt.Errorf("pod %s: %s", name, out.String())
+			return fmt.Errorf("pod %s: %w", name, err)
 		}
 		if i >= warm {
-			samples = append(samples, ms(time.Duration(took)))
+			samples = append(samples, ms(took))
 		}
 	}
 	p, r := spreadOf(samples), b.result("first-svid")

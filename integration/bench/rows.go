@@ -35,6 +35,11 @@ func table() []*row {
 		{devStartKey, "From starting `countersign dev` with a file to its command", "1 s", ""},
 		{"cached-x509", "Fetching a cached X.509-SVID", "p50 0.4 ms, 4 sig", "2 sig"},
 		{"cached-jwt", "Fetching a cached JWT-SVID", "", ""},
+		{socketConnectKey, "Connecting, and fetching a cached X.509-SVID", "", "7.8 sig"},
+		{socketProcessKey, "A new process's first X.509-SVID", "", ""},
+		{socketAudienceKey, "Fetching a JWT-SVID for a new audience, 16 at a time", "", "13 sig"},
+		{socketValidateKey, "Validating a JWT-SVID", "", ""},
+		{socketSecretKey, "Reading a secret through the agent", "", ""},
 
 		{nodesRestKey, "100 agents and 10,000 entries at rest", "", ""},
 		{nodesChangeKey, "From a new entry to its SVID at all 100 agents", "", ""},

@@ -45,7 +45,7 @@ func spireFromEnv(ctx context.Context) (*spirePrograms, error) {
 	return p, nil
 }
 
-// measureSPIRE takes SPIRE through the steps of our first stage, in the same order.
+// measureSPIRE takes SPIRE through the steps of our first two stages, in the same order.
 func (b *bench) measureSPIRE(ctx context.Context) (failed bool) {
 	if b.spire == nil {
 		return false
@@ -60,6 +60,7 @@ func (b *bench) measureSPIRE(ctx context.Context) (failed bool) {
 		{[]string{"cached-x509", "agent-memory"}, s.cached},
 		{[]string{"entry-created", "entry-deleted"}, s.push},
 		{[]string{"x509-batch", "x509-single", "jwt", "member-peak"}, s.issuance},
+		{socketKeys(true), s.socket},
 	} {
 		if !slices.ContainsFunc(step.keys, b.only.MatchString) {
 			continue
