@@ -79,15 +79,19 @@ type listener struct {
 	private *Private // nil: the node's public socket
 }
 
-// Accept closes connections that exceed a limit, which a client sees as Unavailable. An error means that the socket
+// Accept closes connections that exceed a quota, which a client sees as Unavailable. An error means that the socket
 // itself is broken or closed.
+//
+// A connection beyond its caller's rate is accepted, and waits in its first Read, which delays no other caller. It
+// counts against the quota meanwhile, even if the client hangs up, so the quota bounds both the connections that wait
+// and how fast a caller can open more. Its process is pinned before the wait, so its PID has no more time to be reused.
 func (l *listener) Accept() (net.Conn, error) {
 	for {
 		uc, err := l.AcceptUnix()
 		if err != nil {
 			return nil, err
 		}
-		c := &conn{UnixConn: uc, server: l.server, private: l.private, closed: make(chan struct{})}
+		c := &conn{UnixConn: uc, server: l.server, private: l.private, debt: workOfConn, closed: make(chan struct{})}
 		c.evidence.collecting = make(chan struct{}, 1)
 		if l.admit(c) != nil {
 			uc.Close()
@@ -116,8 +120,8 @@ type conn struct {
 	private *Private // the private socket that accepted it; nil: the public socket
 	holder  holder   // guarded by admission.mu
 
-	// debt is the work caused since the last Read. Owned by the goroutine that reads, which is the one that taps
-	// calls too.
+	// debt is the work caused since the last Read, or by connecting. Owned by the goroutine that reads, which is the
+	// one that taps calls too.
 	debt int
 	// credit is how much of the coming work is discounted: see Server.Discount.
 	credit atomic.Int64

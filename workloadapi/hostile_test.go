@@ -8,6 +8,7 @@ import (
 	"io"
 	"net"
 	"os"
+	"path/filepath"
 	"runtime"
 	"strings"
 	"sync"
@@ -20,6 +21,7 @@ import (
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
@@ -622,6 +624,58 @@ func TestCallsPerSecond(t *testing.T) {
 		t.Errorf("140 calls at 50 a second, 50 at once, took %v", took)
 	}
 	served()
+}
+
+// A caller that connects faster than its rate is served on every connection.
+func TestConnectionsBeyondTheRateAreServed(t *testing.T) {
+	t.Parallel()
+	f := start(t, withLimits(Limits{CallsPerSecond: 200})) // 20 connections a second
+	volume := filepath.Join(filepath.Dir(f.path), "volume.sock")
+	must(f.server.Open(volume, 0, "web", func(context.Context) (*attestor.Workload, error) {
+		return &attestor.Workload{Key: "web"}, nil
+	}))
+
+	for _, path := range []string{f.path, volume} {
+		for i := range 30 {
+			cc := must(grpc.NewClient("unix://"+path, grpc.WithTransportCredentials(insecure.NewCredentials())))
+			_, err := workload.NewSpiffeWorkloadAPIClient(cc).FetchJWTSVID(f.ctx(),
+				&workload.JWTSVIDRequest{Audience: []string{"test"}})
+			cc.Close()
+			if err != nil {
+				t.Fatalf("connection %d to %s: %v", i+1, filepath.Base(path), err)
+			}
+		}
+	}
+}
+
+// A connection that waits for its caller's rate gets nothing meanwhile, and counts against the quota even if the client
+// has hung up. Other callers do not wait.
+func TestSlowedConnectionsCountAgainstTheQuota(t *testing.T) {
+	const rate, quota = 1000, 3
+	f := start(t, withLimits(Limits{CallsPerSecond: rate, Caller: Quota{Connections: quota}}))
+	served := f.victim()
+	f.source.set("busy", f.d.update(f.d.svid("/busy", "")))
+	f.stopRefill("busy")
+	f.server.admit.mu.Lock()
+	f.server.admit.accounts["test:busy"].work.ReserveN(time.Now(), rate*workPerCall)
+	f.server.admit.mu.Unlock()
+
+	must(f.dial("busy")).Close()
+	for range quota - 1 {
+		r := f.raw("busy")
+		r.must(r.call("FetchX509SVID"))
+	}
+	eventually(t, "each connection is paid for", func() bool {
+		return f.tokens("busy") <= -quota*workOfConn/workPerCall
+	})
+
+	served()
+	want := [kinds]int{connections: quota}
+	if got := f.held("busy"); got != want {
+		t.Errorf("the slowed caller holds %v connections and streams, want %v", got, want)
+	}
+	_, err := f.client("busy").FetchJWTSVID(f.ctx(), &workload.JWTSVIDRequest{Audience: []string{"test"}})
+	wantCode(t, err, codes.Unavailable)
 }
 
 // tokens returns how many calls the caller's token bucket still allows.

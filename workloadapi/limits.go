@@ -40,7 +40,8 @@ type Quota struct {
 type Limits struct {
 	Caller, User, Total Quota
 	// CallsPerSecond is one caller's rate and burst of small calls. Beyond it, the caller's connections are read more
-	// slowly. 1 KiB received counts as one call, a new connection as ten, and a call that the Source refuses as fifty.
+	// slowly, new ones too. 1 KiB received counts as one call, a new connection as ten, and a call that the Source
+	// refuses as fifty.
 	CallsPerSecond int
 }
 
@@ -148,11 +149,6 @@ func (a *admission) open(c *conn, who caller) error {
 		if who.group != "" {
 			h[4] = a.account(who.group, a.limits.CallsPerSecond*usersOfGroup)
 		}
-		for _, s := range []*account{h[0], h[4]} {
-			if s != nil && !s.work.AllowN(time.Now(), workOfConn) {
-				return overLimit(s, "connections a second")
-			}
-		}
 		if err := a.acquireLocked(h, connections); err != nil {
 			return err
 		}
@@ -167,9 +163,6 @@ func (a *admission) open(c *conn, who caller) error {
 func (a *admission) openPrivate(c *conn, key string) error {
 	return a.count(func() error {
 		h := holder{a.account(key, a.limits.CallsPerSecond), nil, &a.privateTotal}
-		if !h[0].work.AllowN(time.Now(), workOfConn) {
-			return overLimit(h[0], "connections a second")
-		}
 		if err := a.acquireLocked(h, connections); err != nil {
 			return err
 		}
@@ -197,7 +190,7 @@ func (a *admission) moveToPod(c *conn, uid string) error {
 		}
 		to := a.account(key, a.limits.CallsPerSecond)
 		if to.held[connections] >= a.limits.Caller.Connections {
-			return overLimit(to, connections.String())
+			return overLimit(to, connections)
 		}
 		to.held[connections]++
 		if c.holder[3] == nil {
@@ -232,7 +225,7 @@ func (a *admission) count(f func() error) error {
 
 // overLimit returns the error for shed load. It maps to Unavailable (Workload Endpoint section 6), so that clients
 // retry.
-func overLimit(s *account, what string) error {
+func overLimit(s *account, what kind) error {
 	return fmt.Errorf("%w: too many %s from %s on the Workload API. Close some, or try again later",
 		identity.ErrUnavailable, what, s.key)
 }
@@ -244,7 +237,7 @@ func (a *admission) release(h holder, k kind) {
 }
 
 // chargeWork charges work to the connection's caller and returns how long the caller should wait. It also charges the
-// original caller, because that account decides on the next connection.
+// original caller, because that account pays for the next connection.
 func (a *admission) chargeWork(c *conn, work int) (wait time.Duration) {
 	a.mu.Lock()
 	payers := [3]*account{c.holder[0], c.holder[3], c.holder[4]}
@@ -264,7 +257,7 @@ func (a *admission) acquireLocked(h holder, k kind) error {
 			continue
 		}
 		if h[i] != nil && h[i].held[k] >= q.limit(k) {
-			return overLimit(h[i], k.String())
+			return overLimit(h[i], k)
 		}
 	}
 	for _, s := range h {
