@@ -139,9 +139,6 @@ func New(cfg Config) (*Attestor, error) {
 			"executables: %d bytes, timeout: %v)",
 			identity.ErrInvalid, cfg.MaxHashBytes, cfg.Timeout)
 	}
-	if cfg.Locate == nil {
-		cfg.Locate = byCgroups
-	}
 	if cfg.Now == nil {
 		cfg.Now = time.Now
 	}
@@ -171,22 +168,33 @@ func New(cfg Config) (*Attestor, error) {
 	return a, nil
 }
 
-// byCgroups locates the caller by the cgroups of its main thread. A main thread that exits while other threads live on
+// location is where a caller runs, and the files of /proc that show it. One attestation reads each of them once.
+type location struct {
+	Place
+	cgroups []byte
+	main    thread
+}
+
+// locate locates the caller by the cgroups of its main thread. A main thread that exits while other threads live on
 // appears at the root of all version 1 hierarchies (cgroups(7)), so a pod's process could pass for a plain one. We
-// therefore read the exiting flag, which is never cleared, after the cgroups.
-func byCgroups(p *Peer) (Place, error) {
-	data, err := p.cgroups()
-	if err != nil {
-		return Place{}, err
+// therefore read the exiting flag, which is never cleared, after the cgroups, and do not read the cgroups again.
+func (a *Attestor) locate(p *Peer) (at location, err error) {
+	if at.cgroups, err = p.cgroups(); err != nil {
+		return location{}, err
 	}
-	gone, err := p.exiting()
-	if err != nil {
-		return Place{}, err
+	if at.main, err = p.mainThread(); err != nil {
+		return location{}, err
 	}
-	if gone {
-		return Place{}, fmt.Errorf("the main thread of process %d is exiting: %w", p.pid, ErrPeerChanged)
+	if at.main.exiting {
+		return location{}, fmt.Errorf("the main thread of process %d is exiting: %w", p.pid, ErrPeerChanged)
 	}
-	return parseCgroups(data)
+
+	if a.cfg.Locate != nil {
+		at.Place, err = a.cfg.Locate(p)
+	} else {
+		at.Place, err = parseCgroups(at.cgroups)
+	}
+	return at, err
 }
 
 // Attest collects the evidence of one caller. The caller of Attest owns it and calls Wipe.
@@ -212,7 +220,7 @@ func (a *Attestor) collect(ctx context.Context, p *Peer) (*Workload, error) {
 	if err := p.Unchanged(); err != nil {
 		return nil, err
 	}
-	place, err := a.cfg.Locate(p)
+	place, err := a.locate(p)
 	if err != nil {
 		return nil, err
 	}
@@ -227,7 +235,7 @@ func (a *Attestor) collect(ctx context.Context, p *Peer) (*Workload, error) {
 	var groups []uint32
 	var omittedGroups bool
 	if a.cfg.SupplementaryGroups && place.PodUID == "" && len(ofContainer) == 0 {
-		if groups, omittedGroups, err = a.supplementaryGroups(p); err != nil {
+		if groups, omittedGroups, err = a.supplementaryGroups(p, place.cgroups); err != nil {
 			return nil, err
 		}
 	}
@@ -237,9 +245,7 @@ func (a *Attestor) collect(ctx context.Context, p *Peer) (*Workload, error) {
 	}
 	w := &Workload{PodUID: place.PodUID, ContainerID: place.ContainerID}
 	if place.PodUID == "" {
-		if w.Unanswered, err = a.addDirectoryNames(ctx, p, &seen); err != nil {
-			return nil, err
-		}
+		w.Unanswered = a.addDirectoryNames(ctx, p, place, &seen)
 	}
 	w.Evidence.Token = seen.token
 	if place.PodUID != "" {
@@ -256,7 +262,7 @@ func (a *Attestor) collect(ctx context.Context, p *Peer) (*Workload, error) {
 	if a.cfg.PodContainers {
 		w.Evidence.ContainerID = place.ContainerID
 	}
-	selectors := append(a.selectors(p, place, seen), ofContainer...)
+	selectors := append(a.selectors(p, place.Place, seen), ofContainer...)
 	if omittedGroups {
 		selectors = append(selectors, identity.OmittedGroups)
 	}
@@ -269,32 +275,28 @@ func (a *Attestor) collect(ctx context.Context, p *Peer) (*Workload, error) {
 	return w, nil
 }
 
-// addDirectoryNames asks the name service for the names that the findings lack.
-func (a *Attestor) addDirectoryNames(ctx context.Context, p *Peer, s *findings) (unanswered, err error) {
+// addDirectoryNames asks the name service for the names that the findings lack. It returns Workload.Unanswered.
+func (a *Attestor) addDirectoryNames(ctx context.Context, p *Peer, place location, s *findings) (unanswered error) {
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.Timeout)
 	defer cancel()
-	unanswered, err = a.directory.addNames(ctx, p, s)
-	if why := cmp.Or(err, unanswered); why != nil { // no member hears the cause, so the agent's log is the only record
+	unanswered = a.directory.addNames(ctx, p, place, s)
+	if unanswered != nil { // no member hears the cause, so the agent's log is the only record
 		a.warnings.Do(func() {
 			a.cfg.Log.Warn("cannot look up the name of a caller's user or group",
-				"pid", p.pid, "uid", p.uid, "error", why)
+				"pid", p.pid, "uid", p.uid, "error", unanswered)
 		})
 	}
-	return unanswered, err
+	return unanswered
 }
 
 // containerSelectors returns the docker: selectors of a caller outside pods.
-func (a *Attestor) containerSelectors(ctx context.Context, p *Peer, place Place) ([]identity.Selector, error) {
+func (a *Attestor) containerSelectors(ctx context.Context, p *Peer, place location) ([]identity.Selector, error) {
 	if a.engine == nil || place.PodUID != "" {
 		return nil, nil
 	}
-	cgroups, err := p.cgroups()
-	if err != nil {
-		return nil, err
-	}
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.Timeout)
 	defer cancel()
-	sel, err := a.engine.selectors(ctx, cgroups)
+	sel, err := a.engine.selectors(ctx, place.cgroups)
 	if err != nil { // no member hears of this caller, so the agent's log is the only record
 		a.warnings.Do(func() {
 			a.cfg.Log.Warn("rejected a caller because its container could not be verified",

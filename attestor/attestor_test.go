@@ -380,7 +380,7 @@ func BenchmarkAttestPod(b *testing.B) {
 }
 
 func benchmarkAttest(b *testing.B, place Place) {
-	a, err := New(Config{Locate: func(p *Peer) (Place, error) { _, err := byCgroups(p); return place, err }})
+	a, err := New(Config{Locate: at(place)})
 	if err != nil {
 		b.Fatal(err)
 	}

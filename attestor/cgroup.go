@@ -4,7 +4,10 @@ import (
 	"bytes"
 	"fmt"
 	"regexp"
+	"strconv"
 	"strings"
+
+	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/identity"
 )
@@ -32,6 +35,12 @@ var (
 	isUnit = regexp.MustCompile(`^[a-zA-Z0-9:_.\\@-]+\.(?:service|scope)$`)
 )
 
+// CgroupsOf reads /proc/PID/cgroup without pinning the process, so the result may be that of a later owner of the PID.
+// It is good enough for accounting, but proves nothing.
+func CgroupsOf(pid int) ([]byte, error) {
+	return readProcFile(unix.AT_FDCWD, "/proc/"+strconv.Itoa(pid)+"/cgroup")
+}
+
 // InPod reports whether a /proc/PID/cgroup names a pod that the kubelet can have created. It excludes cgroups below a
 // user's systemd, which that user can name freely. The result is good enough for accounting, but proves nothing.
 func InPod(cgroups []byte) bool {
@@ -53,13 +62,14 @@ func parseCgroups(data []byte) (Place, error) {
 			append([]any{identity.ErrUnauthenticated}, args...)...)
 	}
 	lines, systemd := 0, false
-	for line := range bytes.Lines(data) {
-		parts := strings.SplitN(strings.TrimSuffix(string(line), "\n"), ":", 3)
-		if len(parts) != 3 || !strings.HasPrefix(parts[2], "/") {
+	for line := range strings.Lines(string(data)) {
+		_, rest, _ := strings.Cut(strings.TrimSuffix(line, "\n"), ":")
+		controllers, path, _ := strings.Cut(rest, ":")
+		if !strings.HasPrefix(path, "/") {
 			return refuse("invalid line %q (expected ID:CONTROLLERS:PATH)", line)
 		}
 		lines++
-		here, err := parseCgroupPath(parts[2])
+		here, err := parseCgroupPath(path)
 		if err != nil {
 			return refuse("%v", err)
 		}
@@ -74,8 +84,8 @@ func parseCgroups(data []byte) (Place, error) {
 		}
 		// systemd's own hierarchy is name=systemd where there is one, else version 2. Where both are, a container
 		// may be left in its runtime's unit on version 2.
-		if parts[1] == "name=systemd" || parts[1] == "" && !systemd {
-			place.Unit, systemd = here.Unit, parts[1] != ""
+		if controllers == "name=systemd" || (controllers == "" && !systemd) {
+			place.Unit, systemd = here.Unit, controllers != ""
 		}
 	}
 	if lines == 0 {

@@ -274,20 +274,21 @@ func TestCgroupsOfExitingThread(t *testing.T) {
 	}
 	p := &Peer{pid: 7, pidfd: -1, dir: fd}
 	defer p.Close()
-	_, err = byCgroups(p)
+	a := newAttestor(t, Config{})
+	_, err = a.locate(p)
 	wantChanged(t, "the thread is gone", err)
 	for flags, want := range map[string]bool{"4194560": false, "4194564": true, "4": true, "0": false} {
 		writeFile(t, filepath.Join(dir, "task", "7", "stat"),
 			[]byte("7 (a) b) S 1 7 7 0 -1 "+flags+" 1 2 3 4 5 6 7 8 20 0 1 0 9 10\n"))
-		place, err := byCgroups(p)
+		got, err := a.locate(p)
 		if want {
 			wantChanged(t, "flags "+flags, err)
-		} else if err != nil || place != (Place{}) {
-			t.Errorf("flags %s: got %+v, %v", flags, place, err)
+		} else if err != nil || got.Place != (Place{}) {
+			t.Errorf("flags %s: got %+v, %v", flags, got.Place, err)
 		}
 	}
 	writeFile(t, filepath.Join(dir, "task", "7", "stat"), []byte("7 (a) S 1"))
-	if _, err := byCgroups(p); !errors.Is(err, identity.ErrUnavailable) {
+	if _, err := a.locate(p); !errors.Is(err, identity.ErrUnavailable) {
 		t.Errorf("a stat without flags: got %v", err)
 	}
 }

@@ -49,7 +49,7 @@ func newDirectory(now func() time.Time) (directory, error) {
 
 // addNames completes the findings of a plain process with the names that only the name service has, or with
 // identity.UnknownName. For unanswered, see Workload.Unanswered.
-func (d directory) addNames(ctx context.Context, p *Peer, s *findings) (unanswered, err error) {
+func (d directory) addNames(ctx context.Context, p *Peer, place location, s *findings) (unanswered error) {
 	var missing []nameKey
 	if s.user == "" {
 		missing = append(missing, nameKey{id: p.uid})
@@ -63,17 +63,14 @@ func (d directory) addNames(ctx context.Context, p *Peer, s *findings) (unanswer
 		}
 	}
 	if len(missing) == 0 {
-		return nil, nil
+		return nil
 	}
 
 	// The host's directory does not know a container's users, and its outage must not stop every container.
-	if inContainer, err := inOtherContainer(p); inContainer || err != nil {
-		return nil, err
+	if inOtherContainer(place.cgroups) {
+		return nil
 	}
-	found, err := d.namesOf(ctx, p, missing)
-	if err != nil {
-		return nil, err
-	}
+	found := d.namesOf(ctx, p, place.main.process, missing)
 
 	s.user = cmp.Or(s.user, found[nameKey{id: p.uid}].value, identity.UnknownName)
 	s.group = cmp.Or(s.group, found[nameKey{group: true, id: p.gid}].value, identity.UnknownName)
@@ -83,16 +80,11 @@ func (d directory) addNames(ctx context.Context, p *Peer, s *findings) (unanswer
 	for _, key := range missing {
 		unanswered = cmp.Or(unanswered, found[key].failure)
 	}
-	return unanswered, nil
+	return unanswered
 }
 
 // namesOf returns the names of a process's numbers.
-func (d directory) namesOf(ctx context.Context, p *Peer, keys []nameKey) (processNames, error) {
-	proc, _, err := p.lineage()
-	if err != nil {
-		return nil, err
-	}
-
+func (d directory) namesOf(ctx context.Context, p *Peer, proc process, keys []nameKey) processNames {
 	found := processNames{}
 	if cached, ok := d.known.Get(proc); ok {
 		maps.Copy(found, cached)
@@ -103,7 +95,7 @@ func (d directory) namesOf(ctx context.Context, p *Peer, keys []nameKey) (proces
 	d.update(ctx, found, keys)
 	d.known.Add(proc, found)
 	p.names.Store(&found)
-	return found, nil
+	return found
 }
 
 // update looks up the numbers that have no name in found. It asks nothing more after a failure, so that a name service

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"os"
-	"path/filepath"
 	"slices"
 	"testing"
 	"time"
@@ -95,24 +94,12 @@ func TestHangingDirectoryStopsNoContainer(t *testing.T) {
 		"/system.slice/docker-" + webID + ".scope": nil,
 		"/system.slice/web.service":                identity.ErrUnavailable,
 	} {
-		// This directory stands in for /proc/PID.
-		path := t.TempDir()
-		if err := errors.Join(os.WriteFile(filepath.Join(path, "cgroup"), []byte("0::"+cgroup+"\n"), 0o600),
-			os.Symlink("/proc/self/task", filepath.Join(path, "task"))); err != nil {
-			t.Fatal(err)
-		}
-		dir, err := os.Open(path)
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { dir.Close() })
-
-		p := &Peer{pid: os.Getpid(), uid: 10001, gid: 10001, pidfd: -1, dir: int(dir.Fd())}
+		p := &Peer{pid: os.Getpid(), uid: 10001, gid: 10001, pidfd: -1, dir: -1}
 		var seen findings
-		unanswered, err := a.directory.addNames(t.Context(), p, &seen)
-		if err != nil || !errors.Is(unanswered, want) || (seen.user == identity.UnknownName) != (want != nil) {
-			t.Errorf("in %s: addNames = %v, %v with the user %q, want %v, and an unknown name only with an error",
-				cgroup, unanswered, err, seen.user, want)
+		unanswered := a.directory.addNames(t.Context(), p, location{cgroups: []byte("0::" + cgroup + "\n")}, &seen)
+		if !errors.Is(unanswered, want) || (seen.user == identity.UnknownName) != (want != nil) {
+			t.Errorf("in %s: addNames = %v with the user %q, want %v, and an unknown name only with an error",
+				cgroup, unanswered, seen.user, want)
 		}
 	}
 }

@@ -291,17 +291,13 @@ func containerIDs(cgroups []byte) (ids []string) {
 
 // inOtherContainer reports whether a process runs in a container that is not the agent's. If the agent runs in the same
 // container, that container is its machine.
-func inOtherContainer(p *Peer) (bool, error) {
-	cgroups, err := p.cgroups()
-	if err != nil {
-		return false, err
-	}
+func inOtherContainer(cgroups []byte) bool {
 	ids := containerIDs(cgroups)
 	if len(ids) == 0 {
-		return false, nil
+		return false
 	}
 	own, _ := os.ReadFile("/proc/self/cgroup") // an agent that cannot tell is in no container
-	return !slices.Equal(ids, containerIDs(own)), nil
+	return !slices.Equal(ids, containerIDs(own))
 }
 
 // cgroupsNamed returns, by hierarchy, the path of the outermost cgroup that is named after the container.

@@ -12,9 +12,9 @@ const maxGroups = 28
 
 // supplementaryGroups returns the groups of a plain process, and whether some or all cannot be reported. A container
 // has none, because its image would choose them.
-func (a *Attestor) supplementaryGroups(p *Peer) (groups []uint32, omitted bool, err error) {
-	if inContainer, err := inOtherContainer(p); inContainer || err != nil {
-		return nil, false, err
+func (a *Attestor) supplementaryGroups(p *Peer, cgroups []byte) (groups []uint32, omitted bool, err error) {
+	if inOtherContainer(cgroups) {
+		return nil, false, nil
 	}
 	p.mu.RLock()
 	status, err := p.readFile("status")

@@ -23,7 +23,8 @@ type findings struct {
 
 // inspect does the work that may block: it reads user databases, and file systems that the caller controls. It uses its
 // own goroutine, which the kernel may hold after ctx ends; see gate. A token that arrives too late is zeroed.
-func (a *Attestor) inspect(ctx context.Context, p *Peer, place Place, path string, groups []uint32) (findings, error) {
+func (a *Attestor) inspect(ctx context.Context, p *Peer, place location, path string,
+	groups []uint32) (findings, error) {
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.Timeout)
 	defer cancel()
 	// The name includes the user, so that another user cannot block the pod by naming a cgroup after it.
@@ -38,7 +39,7 @@ func (a *Attestor) inspect(ctx context.Context, p *Peer, place Place, path strin
 	if a.gate.enter(ctx, name) != nil {
 		return busy()
 	}
-	root, exe, err := handles(p, place)
+	root, exe, err := handles(p, place.Place)
 	if err != nil {
 		a.gate.leave(name)
 		return findings{}, err
@@ -90,7 +91,7 @@ func handles(p *Peer, place Place) (root, exe int, err error) {
 	return root, exe, nil
 }
 
-func (a *Attestor) readFindings(p *Peer, place Place, path string, root, exe int) (s findings) {
+func (a *Attestor) readFindings(p *Peer, place location, path string, root, exe int) (s findings) {
 	if place.PodUID != "" {
 		tokenPath := a.cfg.TokenPath
 		if place.TokenPath != "" {
@@ -112,7 +113,7 @@ func (a *Attestor) readFindings(p *Peer, place Place, path string, root, exe int
 
 // executable returns the path and the hash of a process's executable, each empty if unknown. path is the kernel's
 // current name for the file.
-func (a *Attestor) executable(p *Peer, place Place, path string, exe int) (name, sum string, err error) {
+func (a *Attestor) executable(p *Peer, place location, path string, exe int) (name, sum string, err error) {
 	file, links, lasting := statUnique(exe, "", unix.AT_EMPTY_PATH)
 	// a FUSE server can imitate any file
 	if kind, err := fileSystemOf(exe); err != nil || kind == unix.FUSE_SUPER_MAGIC {
@@ -121,7 +122,7 @@ func (a *Attestor) executable(p *Peer, place Place, path string, exe int) (name,
 	k := program{pod: place.PodUID, file: file, path: path, alone: links == 1}
 	known := false
 	if lasting {
-		if old := a.programs.recall(p, place.PodUID, file, path); old != nil {
+		if old := a.programs.recall(p, place.main, place.PodUID, file, path); old != nil {
 			k, known = *old, true
 		}
 	}
@@ -144,7 +145,7 @@ func (a *Attestor) executable(p *Peer, place Place, path string, exe int) (name,
 		sum = k.sha256
 	}
 	if lasting && k.path != "" && !strings.HasSuffix(k.path, deletedMark) {
-		a.programs.remember(p, &k)
+		a.programs.remember(p, place.main, &k)
 	}
 	return k.path, sum, nil
 }

@@ -1,6 +1,7 @@
 package attestor
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net"
@@ -20,9 +21,6 @@ import (
 // that is still there connects again.
 var ErrPeerChanged = fmt.Errorf("%w: the calling process has exited or changed since it connected. Connect again",
 	identity.ErrDenied)
-
-// maxProcFile bounds what is read of one file below /proc/PID.
-const maxProcFile = 64 << 10
 
 // Peer is the process that connected, pinned so that its PID cannot come to mean another process. It keeps two file
 // descriptors open until Close. All methods may be called concurrently, also with Close.
@@ -81,8 +79,7 @@ func pin(conn *net.UnixConn, pidfdOf func(fd int) (int, error)) (*Peer, error) {
 	}
 	p := &Peer{pid: int(cred.Pid), uid: cred.Uid, gid: cred.Gid, pidfd: -1, dir: -1}
 	switch {
-	case pidfdErr == nil:
-		unix.CloseOnExec(pidfd)
+	case pidfdErr == nil: // the kernel sets close-on-exec on every pidfd
 		p.pidfd = pidfd
 	case errors.Is(pidfdErr, unix.ENOPROTOOPT): // before 6.5
 	default: // ESRCH or EINVAL: there is no such process any more
@@ -314,36 +311,29 @@ func (p *Peer) cgroups() ([]byte, error) {
 	return p.readFile("cgroup")
 }
 
-// exiting reports whether the main thread is exiting. It reads the thread's own stat file, whose cost does not grow
-// with the number of threads.
-func (p *Peer) exiting() (bool, error) {
-	p.mu.RLock()
-	defer p.mu.RUnlock()
-	stat, err := p.readFile("task/" + strconv.Itoa(p.pid) + "/stat")
-	if err != nil {
-		return false, err
-	}
-	gone, err := exiting(stat)
-	if err != nil {
-		return false, fmt.Errorf("%w: process %d: %v", identity.ErrUnavailable, p.pid, err)
-	}
-	return gone, nil
+// thread is what the stat file of a process's main thread shows.
+type thread struct {
+	process process
+	parent  int // its PID
+	exiting bool
 }
 
-// lineage returns an identifier of the process that is safe against PID reuse, and its parent's PID.
-func (p *Peer) lineage() (self process, parent int, err error) {
+// mainThread reads the thread's own stat file, whose cost does not grow with the number of threads.
+func (p *Peer) mainThread() (thread, error) {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
 	stat, err := p.readFile("task/" + strconv.Itoa(p.pid) + "/stat")
 	if err != nil {
-		return process{}, 0, err
+		return thread{}, err
 	}
-	started, err := parseStartTime(stat)
-	if err != nil {
-		return process{}, 0, err
+
+	parent, parentErr := statField(stat, 4)
+	gone, goneErr := exiting(stat)
+	started, startedErr := parseStartTime(stat)
+	if err := cmp.Or(parentErr, goneErr, startedErr); err != nil {
+		return thread{}, fmt.Errorf("%w: process %d: %v", identity.ErrUnavailable, p.pid, err)
 	}
-	ppid, err := statField(stat, 4)
-	return process{p.pid, started}, int(ppid), err
+	return thread{process: process{p.pid, started}, parent: int(parent), exiting: gone}, nil
 }
 
 // readFile reads a small file in /proc/PID. The caller holds mu.
@@ -352,31 +342,15 @@ func (p *Peer) readFile(name string) ([]byte, error) {
 		return nil, fmt.Errorf("cannot attest the workload, because its connection or request has ended: %w",
 			ErrPeerChanged)
 	}
-	fd, err := unix.Openat(p.dir, name, unix.O_RDONLY|unix.O_CLOEXEC, 0)
+	data, err := readProcFile(p.dir, name)
+	if errors.Is(err, errTooLarge) {
+		return nil, fmt.Errorf("%w: /proc/%d/%s is larger than %d bytes",
+			identity.ErrUnauthenticated, p.pid, name, maxProcFile)
+	}
 	if err != nil {
-		return nil, p.procError("opening its "+name, err)
+		return nil, p.procError("reading its "+name, err)
 	}
-	defer unix.Close(fd)
-	buf := make([]byte, 0, 1<<10)
-	for {
-		if len(buf) == cap(buf) {
-			if len(buf) >= maxProcFile {
-				return nil, fmt.Errorf("%w: /proc/%d/%s is larger than %d bytes",
-					identity.ErrUnauthenticated, p.pid, name, maxProcFile)
-			}
-			buf = append(make([]byte, 0, 4*cap(buf)), buf...)
-		}
-		n, err := unix.Read(fd, buf[len(buf):cap(buf)])
-		switch {
-		case errors.Is(err, unix.EINTR):
-		case err != nil:
-			return nil, p.procError("reading its "+name, err)
-		case n == 0:
-			return buf, nil
-		default:
-			buf = buf[:len(buf)+n]
-		}
-	}
+	return data, nil
 }
 
 // appArmorAdvice returns further sentences for a denied inspection if AppArmor confines the agent. The default profiles

@@ -52,6 +52,13 @@ func TestPeer(t *testing.T) {
 			t.Cleanup(func() { p.Close() })
 			return c, p
 		}
+		t.Run(way+"/is not passed to a program that the agent starts", func(t *testing.T) {
+			_, p := newPeer(t)
+			flags, err := unix.FcntlInt(uintptr(p.pidfd), unix.F_GETFD, 0)
+			if err != nil || flags&unix.FD_CLOEXEC == 0 {
+				t.Errorf("the pidfd has the flags %#x (%v), want close-on-exec", flags, err)
+			}
+		})
 		t.Run(way+"/is the process that connected", func(t *testing.T) {
 			c, p := newPeer(t)
 			if p.PID() != c.cmd.Process.Pid || p.uid != uint32(os.Geteuid()) || p.gid != uint32(os.Getegid()) {

@@ -4,12 +4,49 @@ import (
 	"bytes"
 	"errors"
 	"strconv"
+
+	"golang.org/x/sys/unix"
 )
+
+// maxProcFile bounds what is read of one file below /proc/PID.
+const maxProcFile = 64 << 10
 
 var (
 	errStat   = errors.New("parsing /proc/PID/stat: some fields are missing")
 	errStatus = errors.New("/proc/PID/status contains no user ID")
+
+	errTooLarge = errors.New("the file is too large")
 )
+
+// readProcFile reads a small file of /proc. Unlike os.ReadFile, it does not offer the file to Go's poller, which would
+// take more system calls than the reading.
+func readProcFile(dir int, name string) ([]byte, error) {
+	fd, err := unix.Openat(dir, name, unix.O_RDONLY|unix.O_CLOEXEC, 0)
+	if err != nil {
+		return nil, err
+	}
+	defer unix.Close(fd)
+
+	buf := make([]byte, 0, 1<<10)
+	for {
+		if len(buf) == cap(buf) {
+			if len(buf) >= maxProcFile {
+				return nil, errTooLarge
+			}
+			buf = append(make([]byte, 0, 4*cap(buf)), buf...)
+		}
+		n, err := unix.Read(fd, buf[len(buf):cap(buf)])
+		switch {
+		case errors.Is(err, unix.EINTR):
+		case err != nil:
+			return nil, err
+		case n == 0:
+			return buf, nil
+		default:
+			buf = buf[:len(buf)+n]
+		}
+	}
+}
 
 // parseStartTime gives field 22 of /proc/PID/stat (proc_pid_stat(5)): clock ticks between boot and the
 // start of the process.
@@ -30,16 +67,19 @@ func statField(stat []byte, number int) (uint64, error) {
 	if i < 0 {
 		return 0, errStat
 	}
-	fields := bytes.Fields(stat[i+1:])
-	const first = 3 // the number of the field after the name
-	if len(fields) <= number-first {
-		return 0, errStat
+	at := 2 // the name
+	for field := range bytes.FieldsSeq(stat[i+1:]) {
+		at++
+		if at < number {
+			continue
+		}
+		n, err := strconv.ParseUint(string(field), 10, 64)
+		if err != nil {
+			return 0, errStat
+		}
+		return n, nil
 	}
-	n, err := strconv.ParseUint(string(fields[number-first]), 10, 64)
-	if err != nil {
-		return 0, errStat
-	}
-	return n, nil
+	return 0, errStat
 }
 
 // parseStatusUID gives the effective user ID of /proc/PID/status (proc_pid_status(5)). The name that the

@@ -67,12 +67,12 @@ func newPrograms() (programs, error) {
 
 // recall returns the cached program of the process. It returns nil if there is none, or if the process has executed
 // another program since.
-func (c programs) recall(p *Peer, pod string, file uniqueFile, path string) *program {
+func (c programs) recall(p *Peer, main thread, pod string, file uniqueFile, path string) *program {
 	if k := p.program.Load(); k.matches(pod, file, path) {
 		return k
 	}
 	var found *program
-	walkAncestors(p, file, func(proc process, _ *Peer) bool {
+	walkAncestors(p, main, file, func(proc process, _ *Peer) bool {
 		if k, ok := c.cache.Get(proc); ok && k.matches(pod, file, path) {
 			found = k
 		}
@@ -83,9 +83,9 @@ func (c programs) recall(p *Peer, pod string, file uniqueFile, path string) *pro
 
 // remember caches the program of a process, and of its ancestors that run the same one, because they may fork their
 // next child after an upgrade.
-func (c programs) remember(p *Peer, k *program) {
+func (c programs) remember(p *Peer, main thread, k *program) {
 	p.program.Store(k)
-	walkAncestors(p, k.file, func(proc process, at *Peer) bool {
+	walkAncestors(p, main, k.file, func(proc process, at *Peer) bool {
 		if at != p {
 			if path, err := at.exePath(); err != nil || path != k.path {
 				return false
@@ -100,25 +100,28 @@ func (c programs) remember(p *Peer, k *program) {
 }
 
 // walkAncestors calls do for a process, and then for its ancestors as long as they run the same file and do returns
-// true.
-func walkAncestors(p *Peer, file uniqueFile, do func(process, *Peer) (more bool)) {
+// true. main is what the process's main thread has shown earlier.
+func walkAncestors(p *Peer, main thread, file uniqueFile, do func(process, *Peer) (more bool)) {
 	at := p
 	for range maxForks {
-		proc, parent, err := at.lineage()
-		if err != nil || !do(proc, at) || parent <= 1 {
+		if !do(main.process, at) || main.parent <= 1 {
 			return
 		}
-		next, err := openProcess(parent)
+		next, err := openProcess(main.parent)
 		if err != nil {
 			return
 		}
 		defer next.Close()
-		// An orphan gets a new parent. If the parent's PID is unchanged, we opened the parent and not a later owner of
-		// that PID.
-		if _, still, err := at.lineage(); err != nil || still != parent {
+		if b, _, ok := statUnique(next.dir, "exe", 0); !ok || b != file {
 			return
 		}
-		if b, _, ok := statUnique(next.dir, "exe", 0); !ok || b != file {
+
+		// An orphan gets a new parent. If the parent's PID is unchanged, we opened the parent and not a later owner of
+		// that PID.
+		if now, err := at.mainThread(); err != nil || now.parent != main.parent {
+			return
+		}
+		if main, err = next.mainThread(); err != nil {
 			return
 		}
 		at = next

@@ -82,6 +82,6 @@ func (proc process) alive() bool {
 		return false
 	}
 	defer p.Close()
-	now, _, err := p.lineage()
-	return err == nil && now == proc
+	main, err := p.mainThread()
+	return err == nil && main.process == proc
 }

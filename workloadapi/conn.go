@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"os"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -52,7 +51,7 @@ func identifyPeer(uc *net.UnixConn) (caller, error) {
 	c.key = c.user() + " without a control group"
 	// If the PID was reused, we read another control group. At worst one connection is then charged to the wrong
 	// account.
-	if group, err := os.ReadFile("/proc/" + strconv.Itoa(int(cred.Pid)) + "/cgroup"); err == nil {
+	if group, err := attestor.CgroupsOf(int(cred.Pid)); err == nil {
 		sum := sha256.Sum256(group)
 		// The key has a hash, because the file has many lines, and the last path element, so that a log line identifies
 		// the caller.

@@ -68,7 +68,7 @@ type socketRig struct {
 }
 
 // socket measures a plain process, and then a pod. Each has its own agent, because one that lets processes play pods
-// does not read its callers' control groups as a real agent does.
+// also reads each caller's environment, which a real agent does not.
 func (b *bench) socket(ctx context.Context, s *stage) error {
 	if _, err := s.secretAdmin(ctx, 0); err != nil {
 		return err
