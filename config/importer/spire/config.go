@@ -48,21 +48,15 @@ type settings struct {
 	podsToBroker bool             // that attestor lets every broker name every pod of the node
 }
 
-// yamlSection recognises SPIRE's experimental YAML format, in a file that is neither HCL nor JSON. A quoted key with a
-// brace after it is more likely JSON with a mistake.
-var yamlSection = regexp.MustCompile(`(?m)^(server|agent):|^["'](server|agent)["']:\s*[^\s{]`)
-
 func (c *settings) translate(data []byte) ([]byte, error) {
 	data, err := textfile.Decode(data)
 	if err != nil {
 		return nil, err
 	}
 	block, err := hclfile.Parse(data)
-	if err != nil && yamlSection.Match(data) {
-		return nil, errors.New("the file is YAML, but the import reads only HCL and JSON. Convert it to JSON with " +
-			"the same keys, for example with yq, and import the result")
-	} else if err != nil {
-		return nil, err
+	if err != nil {
+		return nil, fmt.Errorf("the file is not valid HCL or JSON: %w. If the file is YAML, convert it to JSON with "+
+			"the same keys, for example with yq", err)
 	}
 	block.DropNulls() // SPIRE's chart writes "plugin_data": null
 	top := importer.NewSection(block)

@@ -217,20 +217,18 @@ func TestBrokersGainNothing(t *testing.T) {
 
 func TestYAMLMustBeConverted(t *testing.T) {
 	const file = "# For a node.\nagent:\n  trust_domain: example.org\n  join_token: hunter2\nplugins: {}\n"
-	for text, isYAML := range map[string]bool{
-		file:           true,
-		"---\n" + file: true,
-		"\"server\":\n  \"trust_domain\": \"example.org\"\n": true,
-		"'agent':\n  'join_token': 'hunter2'\n":              true,
-
-		"agent {\n":           false,
-		"{\n\"server\": {\n":  false,
-		"{\n\"server\":\n{\n": false,
+	// The import does not tell YAML from a mistake, so each file gets both the parser's reason and the advice.
+	for text, reason := range map[string]string{
+		file:                                    "line 2",
+		"'agent':\n  'join_token': 'hunter2'\n": "line 1",
+		"{agent: {join_token: hunter2}}":        "line 1",
+		"{\n\"server\": {\n\"a\" 1}}":           "line 3",
+		"agent {\n":                             "a } or ] is missing",
 	} {
 		_, _, err := Config("f", []byte(text), Options{})
-		if !errors.Is(err, identity.ErrInvalid) || strings.Contains(err.Error(), "Convert it to JSON") != isYAML ||
-			strings.Contains(err.Error(), "hunter2") {
-			t.Errorf("%q: got %v, want no secret, and advice for YAML: %v", text, err, isYAML)
+		if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), reason) ||
+			!strings.Contains(err.Error(), "convert it to JSON") || strings.Contains(err.Error(), "hunter2") {
+			t.Errorf("%q: got %v, want %q, advice for YAML, and no secret", text, err, reason)
 		}
 	}
 
