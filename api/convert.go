@@ -36,8 +36,12 @@ const (
 // identity.OwnRootsKey. They are only hints, because that caller verifies every member.
 const MembersKey = "countersign-members-bin"
 
-// PartialKey is the gRPC header in which an agent says that a stream of the Workload API answers to selectors that may
-// be incomplete. Its value is the same for as long as those selectors are.
+// PartialKey is a gRPC response header of the Workload API's streams. The agent sets it if it could not find all of the
+// caller's selectors, for example in an outage of LDAP. An SVID that is missing from such a stream may not have been
+// withdrawn, because its entry may need one of the missing selectors.
+//
+// The value is a hash that covers the selectors that were found (attestor.Workload.Key). If two streams have the same
+// value, the agent found the same selectors for both, so a missing selector does not explain a difference between them.
 const PartialKey = "countersign-partial"
 
 // RequestIDKey is the gRPC trailer that tells a caller the ID of its call, by which operators find its records.
