@@ -116,8 +116,8 @@ func (t *transport) checkRPC(conn *trackedConn, rpc hraft.RPC) error {
 	}
 	if own := t.n.raft.CurrentTerm(); eraOf(term) < eraOf(own) {
 		return fmt.Errorf("the other member still has data from before the cluster was recovered or restored (Raft "+
-			"term %d, now %d). Stop that member, and join it again with an empty data directory (on Kubernetes, a "+
-			"new PersistentVolumeClaim)",
+			"term %d, now %d). Stop that member, and join it again with an empty data directory "+
+			"(docs/operate/rebuild.md)",
 			term, own)
 	}
 	return nil

@@ -44,7 +44,7 @@ const lockFile = "lock"
 
 // rejoin is the advice in errors about damage that the member cannot get over by itself.
 const rejoin = "remove this member from the cluster and join it again with an empty data directory " +
-	"(on Kubernetes, a new PersistentVolumeClaim)"
+	"(docs/operate/rebuild.md)"
 
 // Folder is a member's open and locked folder.
 type Folder struct {

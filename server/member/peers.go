@@ -77,8 +77,8 @@ func (m *member) examinePeers(ctx context.Context, x *checks.Report) {
 				Problem: fmt.Sprintf("the server at this address (%s) belongs to another cluster or was removed from "+
 					"this one: %v", p.id, err),
 				Remedy: "run \"countersign bundle show\" on both servers to see which has the root that your " +
-					"agents trust. Stop the other server, move its data_dir away (on Kubernetes, keep a copy of " +
-					"the volume and use a new PersistentVolumeClaim) and join it again (see docs/operate/cluster.md)",
+					"agents trust. Stop the other server, move its data_dir away and join it again " +
+					"(docs/operate/rebuild.md)",
 			})
 		}
 	}

@@ -118,7 +118,7 @@ func parseKeyringFile(data []byte) (*keyringFile, error) {
 	d := json.NewDecoder(bytes.NewReader(data))
 	d.DisallowUnknownFields()
 	const advice = "If the other members have a quorum, remove this member and join it again with a new data " +
-		"directory (on Kubernetes, a new PersistentVolumeClaim)"
+		"directory (docs/operate/rebuild.md)"
 	var f keyringFile
 	if err := d.Decode(&f); err != nil {
 		return nil, fmt.Errorf("the keyring file is truncated or damaged (invalid JSON: %w). %s", err, advice)

@@ -68,19 +68,10 @@ func recoverMember(c *config.Server, confirm string, in io.Reader, out io.Writer
 	fmt.Fprintf(out, `
 Recovered member %s as a one-member cluster. Start the member as you usually do, and check its health:
   countersign cluster status
-The cluster has no redundancy yet. %s
-`, c.Name, rejoinAfterRecovery(c))
+The cluster has no redundancy yet. Empty the data_dir of each removed member, and join it again with a new token:
+  countersign token create --server
+`, c.Name)
 	return nil
-}
-
-// rejoinAfterRecovery says how the removed members join again.
-func rejoinAfterRecovery(c *config.Server) string {
-	if c.Kubernetes.Forms() {
-		return "Delete the PersistentVolumeClaim of each removed member, and then its pod,\n" +
-			"which joins again by itself."
-	}
-	return "Empty the data_dir of each removed member, and join it again with a new token:\n" +
-		"  countersign token create --server"
 }
 
 // explain describes all effects of the recovery before it begins.

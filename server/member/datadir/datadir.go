@@ -206,7 +206,7 @@ func (d *Dir) checkLog() error {
 		return nil
 	}
 	return fmt.Errorf("%w: the Raft log %s is missing or empty. Remove this member from the cluster and join it "+
-		"again with an empty data directory (on Kubernetes, a new PersistentVolumeClaim). If the others have no "+
+		"again with an empty data directory (docs/operate/rebuild.md). If the others have no "+
 		"quorum, first see \"countersign cluster recover --help\". If this is the only member, restore a backup "+
 		"(docs/operate/restore.md)",
 		identity.ErrInvalid, path)
@@ -247,7 +247,7 @@ func (d *Dir) initialize(ctx context.Context, c *config.Server, o Options, kek s
 		if _, err := os.Stat(d.File(name)); err == nil {
 			return fmt.Errorf("%w: the data directory is incomplete, because %s exists but member.json does not. "+
 				"Restore the directory from a copy. To start without its data instead, move the directory away "+
-				"(on Kubernetes, keep a copy of the volume and use a new PersistentVolumeClaim)",
+				"(docs/operate/rebuild.md)",
 				identity.ErrPrecondition, d.File(name))
 		}
 	}

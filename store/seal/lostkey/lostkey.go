@@ -3,6 +3,6 @@ package lostkey
 
 // Advice says how to replace a member whose key is lost. It keeps the old directory, in case the key is found later.
 const Advice = "If no copy of the key exists and the other members have a quorum, replace this member. To do that, " +
-	`run "countersign cluster remove NAME" on another member, move this member's data directory away (on ` +
-	"Kubernetes, keep a copy of the volume and use a new PersistentVolumeClaim), and join it again. Never do so on " +
-	"all members, because you would lose the CA unless you have a backup"
+	`run "countersign cluster remove NAME" on another member, move this member's data directory away, and join it ` +
+	"again (docs/operate/rebuild.md). Never do so on all members, because you would lose the CA unless you have a " +
+	"backup"
