@@ -296,12 +296,17 @@ func (p *Peer) exePath() (string, error) {
 		return "", fmt.Errorf("cannot attest the workload, because its connection or request has ended: %w",
 			ErrPeerChanged)
 	}
-	buf := make([]byte, unix.PathMax)
-	n, err := unix.Readlinkat(p.dir, "exe", buf)
-	if err != nil {
-		return "", p.procError("reading the path of its executable", err)
+	// The buffer starts small, because one for the longest path would double the stack of the call's goroutine.
+	for size := 256; ; size *= 4 {
+		buf := make([]byte, size)
+		n, err := unix.Readlinkat(p.dir, "exe", buf)
+		if err != nil {
+			return "", p.procError("reading the path of its executable", err)
+		}
+		if n < size { // otherwise the path may be cut off
+			return string(buf[:n]), nil
+		}
 	}
-	return string(buf[:n]), nil
 }
 
 // cgroups is the content of the process's cgroup file.

@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"sync"
 	"syscall"
 	"testing"
@@ -176,6 +177,20 @@ func TestPeerOfAnotherUser(t *testing.T) {
 	p := &Peer{pid: c.cmd.Process.Pid, uid: uint32(os.Geteuid()) + 1, pidfd: -1, dir: -1}
 	defer p.Close()
 	wantChanged(t, "open", p.open())
+}
+
+// A path that was cut off could be that of another program.
+func TestLongPathOfExecutableIsWhole(t *testing.T) {
+	dir := filepath.Join(t.TempDir(), strings.Repeat("directory/", 120))
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	want := copyBinary(t, filepath.Join(dir, "app"))
+
+	got, err := startCaller(t, callerOptions{binary: want}).peer().exePath()
+	if err != nil || got != want {
+		t.Errorf("exePath = %q, %v, want %q", got, err, want)
+	}
 }
 
 func TestPeerWithoutPID(t *testing.T) {
