@@ -215,8 +215,10 @@ func (peerCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.Auth
 			identity.ErrInvalid)
 	}
 	info := authInfo{credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}, c}
+	// If gRPC could reach the descriptor, it would read four socket options for channelz, which we do not serve.
+	opaque := struct{ net.Conn }{c}
 	if c.private != nil { // the socket identifies the caller
-		return c, info, nil
+		return opaque, info, nil
 	}
 	p, err := attestor.PeerFromConn(c.UnixConn)
 	if errors.Is(err, attestor.ErrPeerChanged) {
@@ -225,7 +227,7 @@ func (peerCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.Auth
 	}
 	if err != nil {
 		c.server.reportUnidentified(err)
-		return c, info, nil // requireIdentified rejects its calls
+		return opaque, info, nil // requireIdentified rejects its calls
 	}
 	c.peer.Store(p)
 	select {
@@ -234,7 +236,7 @@ func (peerCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.Auth
 		return nil, nil, net.ErrClosed
 	default:
 	}
-	return c, info, nil
+	return opaque, info, nil
 }
 
 func (peerCredentials) ClientHandshake(context.Context, string, net.Conn) (net.Conn, credentials.AuthInfo, error) {
