@@ -10,7 +10,7 @@ import (
 //
 // Records are in the order of their writing, which is that of their times unless the clock was set back. The writer
 // then begins a new file (order.go), so a binary search works within a file, but no file says anything about the next.
-// Release 0.10.0 did not do that. A range is therefore skipped only if the records at both of its ends are in order.
+// A stored file may still be out of order, so a range is skipped only if the records at both of its ends are in order.
 
 // sample is a record's place in a file, and its time. A zero time is unknown.
 type sample struct {

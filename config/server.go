@@ -127,7 +127,7 @@ func (c *CA) JWTKeyType() identity.Algorithm {
 
 // Seal configures the key that wraps the member's keyring on disk.
 type Seal struct {
-	Key     string   `yaml:"key"`      // URI of the key-encryption key; default: kek in data_dir
+	Key     string   `yaml:"key"`      // URI of the seal key; default: kek in data_dir
 	OldKeys []string `yaml:"old_keys"` // tried where key does not open the keyring, which is then wrapped under key
 	Vault   *Vault   `yaml:"vault"`    // for transit: keys
 }

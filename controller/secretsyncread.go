@@ -141,7 +141,7 @@ func (x *syncReading) mayKeep(ctx context.Context, now time.Time, fault error) b
 		case got.id == "": // the members are away, or know of the fault
 		case held.receipt != "" && got.receipt != "":
 			ask = append(ask, item)
-		case got.fault != nil: // members of an earlier release would not tell of its destruction
+		case got.fault != nil: // without a receipt, no member would tell of its destruction
 			return false
 		}
 	}

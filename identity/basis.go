@@ -9,8 +9,8 @@ import (
 // SVID can then tell whether those still stand, although nothing was stored. Only package
 // identity/origin knows the layout. That of a person's SVID names a role binding instead.
 //
-// It is the start of an X.509-SVID's serial number, and a JWT-SVID's claim "basis". Minted SVIDs, and those of agents,
-// members and older releases, have the zero Basis. In any other the first byte is from 0x40 to 0x7f.
+// It is the start of an X.509-SVID's serial number, and a JWT-SVID's claim "basis". Minted SVIDs, and those of agents
+// and members, have the zero Basis. In any other the first byte is from 0x40 to 0x7f.
 type Basis [12]byte
 
 // serialBytes is the most that RFC 5280 allows, and leaves 64 random bits. Other serial numbers have 16 bytes.

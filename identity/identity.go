@@ -391,7 +391,7 @@ type Above struct {
 	Foreign
 	Sequence      uint64   // of its bundle
 	Ending        []Ending // its authorities that sign no longer
-	Unconstrained bool     // the upstream omits the name constraint that earlier versions of Countersign added
+	Unconstrained bool     // the upstream omits the name constraint that a stored authority may have
 	Compromised   [][]byte // SHA-256 of each public key that it has revoked as compromised
 	// JWTPublishAhead is how long the clients that poll an upstream cluster's bundle need to fetch a new JWT key.
 	JWTPublishAhead time.Duration

@@ -36,7 +36,7 @@ type Pod struct {
 	Permissive []uint16 `json:"permissive,omitempty"`
 	// MetricsReaders are the patterns of the IDs that may read MetricsPort. No annotation sets them.
 	MetricsReaders []string `json:"metrics_readers,omitempty"`
-	// OutsideHosts are not part of Outside, because releases up to 0.6.0 reject a Pod that has a host name there.
+	// OutsideHosts are not part of Outside, because the format of a Pod allows no host name there.
 	OutsideHosts []OutsideHost `json:"outside_hosts,omitempty"`
 }
 

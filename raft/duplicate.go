@@ -44,7 +44,7 @@ func (d *duplicates) init(n *Node) {
 	d.n, d.processes, d.found = n, map[string]string{}, map[string]duplicate{}
 }
 
-// process tells two processes of one member apart. Those of an earlier release differ only in their addresses.
+// process tells two processes of one member apart. Without an Instance, only their addresses differ.
 func (st status) process() string { return st.Address + " " + st.Instance }
 
 func (n *Node) member(id string) (Member, bool) {

@@ -49,7 +49,7 @@ func (h *termHistory) clear() {
 
 // termsOf returns the history that came with a snapshot, including the snapshot's last entry.
 func termsOf(req *hraft.InstallSnapshotRequest) (starts []disk.Position) {
-	if json.Unmarshal(req.Peers, &starts) != nil || len(starts) > maxTerms { // older releases send none
+	if json.Unmarshal(req.Peers, &starts) != nil || len(starts) > maxTerms { // the history is optional
 		starts = nil
 	}
 	return append(starts, disk.Position{Term: req.LastLogTerm, Index: req.LastLogIndex})

@@ -93,7 +93,7 @@ func (n *Node) loadDoubts() error {
 	if err != nil || d.Diverged == "" {
 		return err
 	}
-	// A recovery by an older release leaves the verdict behind. This member's state is the cluster's since.
+	// A recovery may have left the verdict behind. This member's state is the cluster's since.
 	if term, err := n.folder.Log.CurrentTerm(); err != nil {
 		return err
 	} else if eraOf(term) > d.Era {

@@ -42,8 +42,8 @@ type watchdog struct {
 	impairedAt time.Time // when that was last so
 }
 
-// condition is what a member tells the others about its storage. A member of an earlier release tells nothing, and
-// counts as well.
+// condition is what a member tells the others about its storage. A member that tells nothing counts as
+// healthy.
 type condition struct {
 	// Stalled says which write hangs. Such a member cannot help to commit.
 	Stalled string `json:"stalled,omitempty"`

@@ -96,7 +96,7 @@ func TestExamine(t *testing.T) {
 			world.ThreeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) {
 				i.KEK = "file:/var/lib/countersign/kek"
 			}),
-			[]string{"notice kek member m3: the member's key-encryption key is a local file"},
+			[]string{"notice kek member m3: the member's seal key is a local file"},
 		},
 		"old backup": {
 			world.ThreeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) {

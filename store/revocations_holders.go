@@ -67,7 +67,7 @@ func (a *applier) deleteKubeClusterAndRevoke(d *putData[revocation.Record]) (any
 		return nil, fmt.Errorf("%w: kube cluster %s", identity.ErrNotFound, name)
 	}
 	r.Holders = origin.KubeClusterTags(k)
-	// These find the SVIDs without a stamp, and are all that a proxy of 0.4.0 understands.
+	// These find the SVIDs without a stamp.
 	if err := agentTable.each(a.state, func(agent *identity.Agent) {
 		if agent.KubeCluster != name {
 			return

@@ -59,7 +59,7 @@ func Advice(a identity.Authority) string {
 	case identity.AuthorityActive:
 		return "countersign authority taint --now --use-deadline 10s --kind " + string(a.Kind)
 	case identity.AuthorityRetiring:
-		return "countersign bundle taint " + which + ", then countersign bundle revoke --force " + which
+		return "countersign bundle taint " + which + " && countersign bundle revoke --force " + which
 	}
 	return "countersign bundle revoke --force " + which
 }

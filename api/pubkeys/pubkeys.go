@@ -1,7 +1,7 @@
 // Package pubkeys reduces the CA file and the key set of a registration to what is public. Both are exported, and a
 // provider's certificates are given to strangers, while the files at hand often hold a private key too.
 //
-// Releases up to 0.3.0 stored the files as they came. Keys.Public is what may be served of such a record, and
+// A stored record may hold the files as they came. Keys.Public is what may be served of such a record, and
 // Keys.Cleaned is what the leader replaces it with. If that removes a private key, a note takes its place, so that
 // countersign check can go on saying so. The note is a comment of the file's own format, which every release can read.
 package pubkeys

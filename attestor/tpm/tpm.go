@@ -18,7 +18,7 @@ import (
 type evidence struct {
 	EK          []byte `json:"ek"`                    // PKIX, DER
 	Certificate []byte `json:"certificate,omitempty"` // of the EK, DER
-	// Intermediates are the issuers of Certificate that the chip holds, in DER. Releases up to 0.3 ignore them.
+	// Intermediates are the issuers of Certificate that the chip holds, in DER.
 	Intermediates [][]byte `json:"intermediates,omitempty"`
 
 	AKPublic            []byte `json:"ak_public"`

@@ -17,7 +17,7 @@ func secrets() board {
 			`max(countersign_database_leases{state="stuck"})`),
 		memberFaults("Databases not ready", "countersign database list",
 			`sum(max by (state) (countersign_databases{state!="ready"}))`),
-		memberFaults("Members that could not unseal", "Their key-encryption key fails. Do not restart them.",
+		memberFaults("Members that could not unseal", "Their seal key fails. Do not restart them.",
 			"sum(1 - countersign_kek_usable)"),
 		number("Age of the data key", "countersign seal status", duration,
 			"time() - max(countersign_seal_key_created_timestamp_seconds)", neutral()),

@@ -14,8 +14,8 @@ const MaxMark Mark = 1 << 62
 // SequenceAt returns a bundle sequence above all that were published before t: the Unix time in microseconds.
 func SequenceAt(t time.Time) uint64 { return uint64(max(t.UnixMicro(), 0)) }
 
-// MarkOfSequence returns the mark of the time that a sequence stands for. As in 0.4.0, its seconds are shifted by 20
-// bits. Plain microseconds would be 5 % lower, so that release's SVIDs would outrank new revocations.
+// MarkOfSequence returns the mark of the time that a sequence stands for. Its seconds are shifted by 20 bits, as in
+// the marks that are stored and issued. Plain microseconds would be 5 % lower, so those would outrank new revocations.
 func MarkOfSequence(sequence uint64) Mark {
 	const perSecond = uint64(time.Second / time.Microsecond)
 	sequence = min(sequence, uint64(MaxMark))

@@ -36,7 +36,7 @@ func (s *Set) With(records ...Record) *Set {
 }
 
 // IsNews reports whether the set lacks the record, or has an older one with its key. Of one revision, the older
-// is that which has lost its cluster on its way through a program of 0.4.0.
+// is that which was stored without its cluster.
 func (s *Set) IsNews(r *Record) bool {
 	have := s.get(r)
 	if have != nil && have.Revision == r.Revision {

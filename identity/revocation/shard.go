@@ -83,7 +83,7 @@ func (r *Record) digest() uint64 {
 		return 0
 	}
 	sum := sha256.Sum256(binary.BigEndian.AppendUint64([]byte(r.Key()), uint64(r.Revision)))
-	return binary.BigEndian.Uint64(sum[:]) * (uint64(r.Cluster) | 1) // see IsNews; without a cluster, as in 0.4.0
+	return binary.BigEndian.Uint64(sum[:]) * (uint64(r.Cluster) | 1) // see IsNews; no cluster is a factor of 1
 }
 
 // edit makes a set from another, and copies what it changes.

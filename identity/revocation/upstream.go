@@ -11,7 +11,7 @@ import (
 )
 
 // A downstream cluster adopts its upstream's records. Each gets a key of its own, so it never replaces or lifts a
-// record of the cluster itself. That key is an ID which no SVID has, so for 0.4.0 the record covers nothing.
+// record of the cluster itself. That key is an ID which no SVID has, so without Upstream the record covers nothing.
 const (
 	adoptedPath   = "/" + identity.ReservedPath + "/upstream/"
 	adoptedID     = adoptedPath + "id"
@@ -45,7 +45,7 @@ func Adopt(td spiffeid.TrustDomain, upstream Cluster, r *Record) (_ Record, ok b
 	return out, id.MemberOf(td) && r.travels() && !r.HasAdoptedKey()
 }
 
-// HasAdoptedKey is also true for an adopted record that has lost Upstream in a file or a state of 0.4.0.
+// HasAdoptedKey is also true for an adopted record that was stored without Upstream.
 func (r *Record) HasAdoptedKey() bool {
 	id, _ := spiffeid.FromString(r.ID)
 	return strings.HasPrefix(id.Path(), adoptedPath)

@@ -34,14 +34,12 @@ func modeAddress(strict bool) netip.Addr {
 // inside it, which no proxy sees. It needs no agent, and holds until the next call, even if the proxy ends.
 //
 // Only the user who called Request can do that, and the proxy's outbound listener must be serving. It fails if the
-// namespace lacks the rules, which an older agent does not write.
+// namespace lacks the rules.
 func SetStrict(ctx context.Context, strict bool) error {
 	ctx, cancel := context.WithTimeout(ctx, testTimeout)
 	defer cancel()
 	if err := testAddress(ctx, netip.AddrPortFrom(modeAddress(strict), mesh.CapturedPort)); err != nil {
-		return fmt.Errorf("cannot set the mTLS mode for containers or VMs nested in this pod (%w). Upgrade the "+
-			"node's agent if it is older than the proxy",
-			err)
+		return fmt.Errorf("cannot set the mTLS mode for containers or VMs nested in this pod: %w", err)
 	}
 	return nil
 }

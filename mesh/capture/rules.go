@@ -163,8 +163,8 @@ func writeRules(r *request, podUID string, all []dialect) error {
 // writeExtras adds the tables that make the proxy less visible to programs, and returns what the pod has to do without.
 //
 // None of them protects the pod's own programs, so a kernel that lacks one still runs the mesh. Each is a table of its
-// own also because an older agent rewrites only the main table: what a proxy has found here stays for the life of the
-// pod.
+// own also because it then outlasts a rewrite of the main table, so what a proxy has found here stays for the life of
+// the pod.
 func writeExtras(r *request, all []dialect) (lacks kernel.Features, err error) {
 	for _, extra := range []struct {
 		needs kernel.Features

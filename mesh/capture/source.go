@@ -77,7 +77,7 @@ func sourceChains(r *request) []chain {
 // and only once Detect has succeeded. The zero value is ready, and is safe for concurrent use.
 type Source struct{ works atomic.Bool }
 
-// Detect returns nil if the namespace has the rules, which an older agent does not write. It uses loopback only.
+// Detect returns nil if the namespace has the rules. It uses loopback only.
 func (s *Source) Detect(ctx context.Context) error {
 	if s.works.Load() {
 		return nil

@@ -20,8 +20,8 @@ const ReasonOtherAddress = "no listed host name has this address, so only permis
 // links the name to the calls that were recorded by address before the pod listed it.
 const ReasonHasAddress = "the listed host name has the address "
 
-// Peer returns a host name as the peer of a traffic record. The final dot tells it from SERVICE.NAMESPACE, also for the
-// agents and members of earlier releases.
+// Peer returns a host name as the peer of a traffic record. The final dot tells it from SERVICE.NAMESPACE, so the
+// record needs no further field.
 func Peer(name string) string { return name + "." }
 
 // FromPeer is the inverse of Peer. It returns false for every other kind of peer.

@@ -141,8 +141,8 @@ func (p *postgres) digestOf(ctx context.Context, role string) (digest, error) {
 		return digest{}, fmt.Errorf("the role %s does not exist", pgQuote(role))
 	}
 
-	// A user setting for this database counts as one for all databases, as in forAllDatabases. Release 0.10.0 copied it
-	// in its original form, and the upgrade must not outdate those logins.
+	// A user setting for this database counts as one for all databases, as in forAllDatabases. An existing login may
+	// have it in its original form, which must not outdate that login.
 	rows, err := p.column(ctx, `SELECT
 			encode(sha256(convert_to(jsonb_agg(DISTINCT jsonb_build_array(scope, c))::text, 'UTF8')), 'hex')
 			|| ' ' || name
@@ -193,8 +193,8 @@ func (p *postgres) compareDefaults(ctx context.Context, user string) (_ Differen
 		return NoDifference, digest{}, err
 	}
 
-	// Default privileges have no effect if the group cannot create objects. Release 0.5.0 copied them even then, so
-	// comparing them would make an upgrade replace its logins.
+	// Default privileges have no effect if the group cannot create objects. An existing login may have them even then,
+	// and comparing them would replace that login for nothing.
 	defaultPrivilegesMatter := shares || p.asGroup
 	if defaultPrivilegesMatter && have.defaultPrivileges != want.defaultPrivileges {
 		return OtherDefaultPrivileges, want, nil

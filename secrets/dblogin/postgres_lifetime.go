@@ -51,7 +51,7 @@ func (p *postgres) extend(ctx context.Context, user string, life time.Duration) 
 		return err
 	}
 	statements := []string{"ALTER ROLE " + pgQuote(user) + " " + until}
-	if !p.hasGrantOptions() { // the logins of earlier releases lack the ADMIN OPTION
+	if !p.hasGrantOptions() { // an existing login may lack the ADMIN OPTION
 		statements = append(statements, p.managing(user))
 	}
 	return blameTransaction(p.exec(ctx, statements...))

@@ -127,8 +127,8 @@ func (p *postgres) adviseOnConnections(ctx context.Context) (*Advice, error) {
 	return advice, nil
 }
 
-// adviseOnDatabaseLimit finds a limit that applications can reach. Releases up to 0.7.0 recommended one. It applies to
-// everyone but superusers, so a reserved connection does not help.
+// adviseOnDatabaseLimit finds a limit that applications can reach. It applies to everyone but superusers, so a
+// reserved connection does not help.
 func (p *postgres) adviseOnDatabaseLimit(ctx context.Context) (*Advice, error) {
 	limit, err := p.column(ctx, `SELECT datconnlimit FROM pg_database, pg_roles
 		WHERE datname = current_database() AND rolname = current_user AND NOT rolsuper
@@ -164,7 +164,7 @@ func (p *postgres) adviseOnOwner(ctx context.Context) (*Advice, error) {
 }
 
 // adviseOnAdminOption finds the roles that the management account can manage only by the CREATEROLE of PostgreSQL 15.
-// Releases up to 0.5.0 created all logins in that way.
+// An existing login may be such a role.
 func (p *postgres) adviseOnAdminOption(ctx context.Context) (*Advice, error) {
 	roles, err := p.column(ctx, `SELECT quote_ident(rolname) FROM pg_roles
 		WHERE (rolname = $1 OR (rolname ~ '^cs_[a-z2-7]{26}$' AND pg_has_role(oid, 'MEMBER')

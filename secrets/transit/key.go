@@ -52,7 +52,7 @@ type stored struct {
 	Min      uint32    `json:"min_version"`
 	First    uint32    `json:"first_version"` // the number of Versions[0]
 	Versions []version `json:"versions"`
-	// A release before level 5 would drop this field when it changes the key.
+	// Kubernetes belongs to feature level 5.
 	Kubernetes bool `json:"kubernetes,omitempty"`
 }
 

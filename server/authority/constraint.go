@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Earlier versions constrained every authority to the trust domain's URIs, which many verifiers reject (see package
+// A stored authority may be constrained to the trust domain's URIs, which many verifiers reject (see package
 // ca). A member makes a new issuer when it starts, but an authority under an upstream would last for months. The leader
 // therefore replaces it as if it had reached half-life.
 

@@ -388,7 +388,7 @@ func (s *Service) ExamineRevocations(_ context.Context, x *checks.Report) {
 		saved := false
 		for _, info := range x.Infos {
 			saved = saved || info.BackupRevision >= a.Revision ||
-				info.BackupRevision == 0 && info.BackupAt.After(a.RevokedAt) // an older version reports only the time
+				info.BackupRevision == 0 && info.BackupAt.After(a.RevokedAt) // it has reported only the time
 		}
 		if !saved {
 			x.PutNeedingBackup(finding.Finding{

@@ -8,10 +8,10 @@ import (
 	"countersign.io/countersign/internal/task/probe"
 )
 
-// A member whose key-encryption key is in another service waits for it at the start, and warns early if the next start
+// A member whose seal key is in another service waits for it at the start, and warns early if the next start
 // would lack it.
 
-// reportKEKWait records why the start waits for the key-encryption key; nil ends the wait.
+// reportKEKWait records why the start waits for the seal key; nil ends the wait.
 func (m *member) reportKEKWait(err error) {
 	if err == nil {
 		m.kekWait.Store(nil)
@@ -19,7 +19,7 @@ func (m *member) reportKEKWait(err error) {
 	}
 	text := err.Error()
 	if was := m.kekWait.Swap(&text); was == nil || *was != text {
-		m.log.Warn("waiting for the key-encryption key (seal.key), which this member needs to start",
+		m.log.Warn("waiting for the seal key (seal.key), which this member needs to start",
 			"seal_key", m.c.Seal.Key, "error", err)
 	}
 }
@@ -30,7 +30,7 @@ func (m *member) keyringTrouble() []string {
 	if r.State != probe.StateFailing {
 		return nil
 	}
-	return []string{fmt.Sprintf("the key-encryption key cannot decrypt the keyring (since %s). The member "+
+	return []string{fmt.Sprintf("the seal key cannot decrypt the keyring (since %s). The member "+
 		"still runs, but do not restart it until this is fixed: %v", r.FailingSince.UTC().Format(time.RFC3339), r.Err)}
 }
 

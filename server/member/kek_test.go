@@ -111,7 +111,7 @@ func (v *standIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// settings name the stand-in as where the key-encryption key is.
+// settings name the stand-in as where the seal key is.
 func (v *standIn) settings(t *testing.T, dir string) string {
 	t.Helper()
 	for name, text := range map[string][]byte{
@@ -151,7 +151,7 @@ func TestKeyInVault(t *testing.T) {
 		until(t, "it says what it waits for", func() bool {
 			err := m.member.ready()
 			return errors.Is(err, identity.ErrUnavailable) &&
-				strings.Contains(err.Error(), "waiting for its key-encryption key") &&
+				strings.Contains(err.Error(), "waiting for its seal key") &&
 				strings.Contains(err.Error(), says)
 		})
 	}

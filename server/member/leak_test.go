@@ -189,7 +189,7 @@ func TestNothingSecretIsReadable(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		secrets["the key-encryption key of "+m.c.Name] = kek
+		secrets["the seal key of "+m.c.Name] = kek
 		err = filepath.WalkDir(m.c.DataDir, func(path string, d fs.DirEntry, err error) error {
 			if err == nil && d.Type().IsRegular() {
 				places[path], err = os.ReadFile(path)
@@ -203,8 +203,8 @@ func TestNothingSecretIsReadable(t *testing.T) {
 	seen := 0
 	for where, data := range places {
 		for _, what := range leaktest.Find(data, secrets) {
-			// The key-encryption key is in its own file: that is what the file is.
-			if strings.HasSuffix(where, "/kek") && strings.HasPrefix(what, "the key-encryption key of ") {
+			// The seal key is in its own file: that is what the file is.
+			if strings.HasSuffix(where, "/kek") && strings.HasPrefix(what, "the seal key of ") {
 				seen++
 				continue
 			}
@@ -213,7 +213,7 @@ func TestNothingSecretIsReadable(t *testing.T) {
 	}
 	// Check the search itself: it finds a known value, the ciphertexts and a planted secret.
 	if seen != 3 {
-		t.Errorf("found %d key-encryption keys in their files, want 3", seen)
+		t.Errorf("found %d seal keys in their files, want 3", seen)
 	}
 	if !bytes.Contains(places["raft's traffic"], []byte("/known-to-the-test")) {
 		t.Error("the capture is not inside TLS: a known value is not in it")

@@ -135,7 +135,7 @@ type member struct {
 	machineRoots     string                        // the rootsDigest of x509pop.ca_file at the start
 	serving          atomic.Pointer[server.Server] // set once there is one: health is asked for before
 	forming          atomic.Pointer[former]        // while it looks for its cluster
-	kekWait          atomic.Pointer[string]        // why it waits for its key-encryption key to start
+	kekWait          atomic.Pointer[string]        // why it waits for its seal key to start
 	newCAWait        atomic.Pointer[string]        // why it waits instead of creating a CA
 	upstreamVault    *vault.Client                 // of ca.upstream.vault; nil: there is none
 	disk             *diskSpace

@@ -42,7 +42,7 @@ func trustMetrics() []metrics.Def {
 				"the one from before is used. 0 on other members."},
 		{
 			Name: "countersign_kek_usable",
-			Help: "1 if this member's key-encryption key (seal.key) opened its keyring when that was last tried, " +
+			Help: "1 if this member's seal key (seal.key) opened its keyring when that was last tried, " +
 				"as the next start must; without it a running member goes on.",
 		},
 		{Name: "countersign_seal_keys", Labels: label("state", sealStates...),

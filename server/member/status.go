@@ -37,7 +37,7 @@ func (m *member) whenReady(ctx context.Context, ready func()) error {
 // starting explains why there is no server yet.
 func (m *member) starting() error {
 	if text := m.kekWait.Load(); text != nil {
-		return fmt.Errorf("%w: this member is waiting for its key-encryption key (seal.key): %s",
+		return fmt.Errorf("%w: this member is waiting for its seal key (seal.key): %s",
 			identity.ErrUnavailable, *text)
 	}
 	if text := m.newCAWait.Load(); text != nil {

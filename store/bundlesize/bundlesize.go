@@ -52,7 +52,7 @@ func Of(roots [][]byte, jwt map[string][]byte) Size {
 // Largest returns the limit of the newest feature level.
 func Largest() Size { return Size{MaxKeys, MaxKeys, MaxBytes} }
 
-// Original returns the limit of releases up to 0.6.0.
+// Original returns the limit below the feature level LargeFederatedBundles.
 func Original() Size {
 	return Size{identity.MaxFederatedX509, identity.MaxFederatedJWT, identity.MaxFederatedBytes}
 }

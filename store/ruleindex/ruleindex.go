@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Bucket is where the release before this one keeps the index. This release only writes it: see Save.
+// Bucket holds a copy of the index in the state's file. The store only writes it: see Save.
 const Bucket = "entries_by_rule"
 
 type key = [sha256.Size]byte
@@ -41,8 +41,8 @@ func (x Index) Add(e *identity.Entry) { x[keyOf(e)] = e.ID }
 // Remove undoes Add.
 func (x Index) Remove(e *identity.Entry) { delete(x, keyOf(e)) }
 
-// Save replaces Bucket. The store calls it before it marks its file as complete, because the release before would
-// trust the bucket after a rollback.
+// Save replaces Bucket. The store calls it before it marks its file as complete, because in that format a complete
+// file has a current copy.
 func (x Index) Save(tx *bbolt.Tx) error {
 	if tx.Bucket([]byte(Bucket)) != nil {
 		if err := tx.DeleteBucket([]byte(Bucket)); err != nil {

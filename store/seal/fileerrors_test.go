@@ -30,7 +30,7 @@ func TestKeyFileErrorHasOneCause(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err = OpenKEK(t.Context(), "file:"+path, Options{})
-		want := "the key-encryption key cannot be used: " + strings.ReplaceAll(c.want, "PATH", path)
+		want := "the key cannot be used: " + strings.ReplaceAll(c.want, "PATH", path)
 		if !errors.Is(err, ErrKEK) || err.Error() != want {
 			t.Errorf("%s: got %v, want %s", name, err, want)
 		}

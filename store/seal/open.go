@@ -12,9 +12,9 @@ import (
 	"countersign.io/countersign/internal/keys/fips"
 )
 
-// ErrKEK says that the key-encryption key at a URI cannot be opened: the configuration is wrong, or the key, token or
-// module is missing.
-var ErrKEK = errors.New("the key-encryption key cannot be used")
+// ErrKEK says that the key at a URI cannot be opened: the configuration is wrong, or the key, token or module is
+// missing. The caller says whether it is the seal key or the backup key.
+var ErrKEK = errors.New("the key cannot be used")
 
 // Vault is the Vault or OpenBao client that transit: keys need. *vault.Client implements it.
 type Vault interface {
@@ -31,7 +31,7 @@ type Options struct {
 	MustExist bool
 }
 
-// OpenKEK opens the key-encryption key that uri names:
+// OpenKEK opens the seal key or backup key that uri names:
 //
 //	file:/abs/path             32 bytes in a file, see openFileKEK
 //	pkcs11:...                 an AES-256 key in a PKCS#11 token (RFC 7512); see package internal/keys/hsm. Needs a build with cgo

@@ -1,6 +1,6 @@
 // Package seal encrypts secrets at rest: on disk, in the Raft log, in snapshots and in backups. It has two tiers. A
 // Keyring holds the data keys: it is the same on every member and reaches a joiner inside the authenticated join. A
-// KEK, which may be different on each member, wraps the keyring for that member's disk, so that a stolen disk or backup
+// seal key, which may be different on each member, wraps the keyring for that member's disk, so that a stolen disk
 // yields nothing without it. The package does not know what it seals: the caller's additional data binds a ciphertext
 // to its place.
 //
@@ -52,7 +52,7 @@ func serviceError(err error) error {
 	return &classified{err, identity.ErrPrecondition}
 }
 
-// KEK is a key encryption key: a file here, a KMS or an HSM elsewhere.
+// KEK is a key that wraps other keys, such as the seal key or the backup key. It is in a file, a KMS or an HSM.
 type KEK interface {
 	// URI names the key in errors and beside what it wrapped. It MUST NOT hold a secret.
 	URI() string

@@ -50,7 +50,7 @@ func (d *Driver) saveToken(v *volume) {
 func (d *Driver) restoreToken(v *volume) {
 	token, err := d.readToken(d.dir, &v.wanted)
 	switch {
-	case errors.Is(err, fs.ErrNotExist): // releases up to 0.9.0 saved none
+	case errors.Is(err, fs.ErrNotExist): // a volume need not have a saved token
 	case err != nil:
 		d.log.Warn("ignoring a volume's saved token, so the pod gets no new SVIDs or secrets until the kubelet "+
 			"sends another token",
@@ -107,8 +107,8 @@ func (d *folder) removeToken(name string) error {
 	return nil
 }
 
-// removeOrphanedTokens removes the tokens that have no record. A crash during a write leaves such a file, and so does
-// an earlier release that removes a volume.
+// removeOrphanedTokens removes the tokens that have no record. A crash during a write leaves such a file, which
+// nothing else would remove.
 func (d *Driver) removeOrphanedTokens() error {
 	names, err := d.dir.withoutRecord(d.dir.tokens())
 	if err != nil {

@@ -55,7 +55,7 @@ func labelForPods(folder string) error {
 }
 
 // LabelSocket lets containers open the node's public socket and its folder. Other existing files there, such as the
-// volumes of release 0.10.0, stay closed to them.
+// volumes of pods, stay closed to them.
 func LabelSocket(path string) error {
 	for _, p := range []string{path, filepath.Dir(path)} {
 		label, err := newLabel(p)

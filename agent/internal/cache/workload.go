@@ -47,8 +47,8 @@ type Workload struct {
 	lostAt  map[string]uint64 // by entry ID: the value of notices when it was last lost; see endJWTs
 
 	// beforeExpiry is svids as it was before some of them expired; nil: none has. The member goes on watching all their
-	// entries, and is told which have expired. It would take a missing one for an added identity, which up to 0.9.0
-	// ends the other SVIDs too.
+	// entries, and is told which have expired. It would take a missing one for an identity that the workload has just
+	// gained.
 	beforeExpiry []identity.X509SVID
 
 	queued  bool // Run has it waiting for a worker, or a worker is collecting its evidence

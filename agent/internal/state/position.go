@@ -12,7 +12,7 @@ import (
 // has a new one. A crash in between leaves an older position, after which no change was pushed to this agent.
 const PositionEvery = time.Minute
 
-// positionFile is a file of its own, because 0.4.0 refuses a new field in the others.
+// positionFile is the stored form of the position. It is a file of its own, because the others allow no new field.
 type positionFile struct {
 	Version int `json:"version"`
 	epoch.Position
@@ -81,7 +81,7 @@ func (s *Store) pausePosition(end <-chan time.Time) {
 	s.positionWaits, s.positionDue = end != nil, end
 }
 
-// restorePosition takes the sequence of the saved bundle. A file with another one is from before a run of 0.4.0.
+// restorePosition takes the sequence of the saved bundle. A file with another sequence is out of date.
 func (s *Store) restorePosition(sequence uint64) {
 	var f positionFile
 	data, err := readState(s.cfg.Dir.positionPath(), maxStateFile)

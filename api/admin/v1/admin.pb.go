@@ -2319,7 +2319,7 @@ func (x *SealStatusResponse_Term) GetValues() uint64 {
 type SealStatusResponse_Member struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Kek           string                 `protobuf:"bytes,2,opt,name=kek,proto3" json:"kek,omitempty"`             // the URI of its key-encryption key
+	Kek           string                 `protobuf:"bytes,2,opt,name=kek,proto3" json:"kek,omitempty"`             // the URI of its seal key
 	Terms         []uint32               `protobuf:"varint,3,rep,packed,name=terms,proto3" json:"terms,omitempty"` // in its keyring
 	Problem       string                 `protobuf:"bytes,4,opt,name=problem,proto3" json:"problem,omitempty"`
 	unknownFields protoimpl.UnknownFields

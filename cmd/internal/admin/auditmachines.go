@@ -84,7 +84,7 @@ func (s machineSearch) doubtsBeforeFollowing(ctx context.Context, q *adminv1.Aud
 // idsOnRecord returns the agents that have had a name, the latest first. An agent that acted in the period of the query
 // was removed after its start, so older records need not be read.
 func (s machineSearch) idsOnRecord(ctx context.Context, q *adminv1.AuditQuery, name string) (ids []string) {
-	// Releases up to 0.7.0 recorded a name only with the join token, which may never have been used.
+	// A stored log may have a name only in the record of the join token, which may never have been used.
 	invited := map[string]bool{}
 	_ = s.each(ctx, &adminv1.AuditQuery{
 		Since: q.Since, Subject: name, Outcome: string(audit.OK),

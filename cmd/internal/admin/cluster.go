@@ -49,7 +49,7 @@ func clusterCommand(a *admin) *cobra.Command {
 		Long: `Remove a member permanently. To rejoin, a machine needs an empty data_dir and a new join token, and a pod
 needs a restart. The command fails if fewer than a majority of the remaining members would be up.
 
-Anyone with the removed member's disk and key encryption key can still decrypt the CA's keys:
+Anyone with the removed member's disk and seal key can still decrypt the CA's keys:
 see docs/operate/cluster.md.`,
 		Example: "  countersign cluster remove ca-3 --dry-run\n  countersign cluster remove ca-3",
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -21,7 +21,7 @@ func sealCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "seal", Short: "Manage the keys that encrypt data at rest",
 		Long: `Private keys and secrets are encrypted at rest with data keys, which all members share. Each member encrypts its copy of
-the data keys with its own key encryption key, seal.key. docs/operate/sealing.md is the guide.`,
+the data keys with its own seal key (the setting seal.key). docs/operate/sealing.md is the guide.`,
 	}
 	a.flags(cmd)
 	status := &cobra.Command{
@@ -182,8 +182,8 @@ func sealTables(s *adminv1.SealStatusResponse) []cli.Table {
 			t.CreatedAt.AsTime().UTC().Format(time.RFC3339),
 		})
 	}
-	members := cli.Table{Header: []string{"MEMBER", "DATA KEYS", "KEY-ENCRYPTION KEY"}}
-	members.Advice = []string{"KEY-ENCRYPTION KEY"}
+	members := cli.Table{Header: []string{"MEMBER", "DATA KEYS", "SEAL KEY"}}
+	members.Advice = []string{"SEAL KEY"}
 	for _, m := range s.Members {
 		kek := cmp.Or(m.Problem, m.Kek)
 		members.Rows = append(members.Rows, []string{m.Id, ranges(m.Terms), orDash(kek)})

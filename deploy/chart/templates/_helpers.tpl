@@ -180,7 +180,7 @@ countersign.io/joined-as: {{ .Values.cluster | quote }}
 {{- if (.Values.seal).keySecret -}}
 {{- $_ := set $conf "seal" (set ($conf.seal | default dict) "key" "file:/etc/countersign-seal/key") -}}
 {{- end -}}
-{{- /* The hold goes into the pods' environment. A pod of 0.4.0 that restarts reads this file, and would refuse it. */ -}}
+{{- /* The hold goes into the pods' environment instead. */ -}}
 {{- $_ := unset ($conf.cluster | default dict) "hold_level" -}}
 {{- toYaml $conf }}
 {{- end }}

@@ -174,7 +174,7 @@ func TestVaultProbeCreatesNoTransitKey(t *testing.T) {
 	}
 }
 
-// A real Vault signs the authority and keeps the key-encryption key; its tokens are so short that they are renewed, and
+// A real Vault signs the authority and keeps the seal key; its tokens are so short that they are renewed, and
 // end, meanwhile; and when it is gone, issuance goes on.
 func TestVaultUpstreamAndTransit(t *testing.T) {
 	v := startVault(t)
@@ -202,7 +202,7 @@ func TestVaultUpstreamAndTransit(t *testing.T) {
 	// The keyring is opened by Vault alone.
 	m := w.Members[0]
 	if _, err := os.Stat(filepath.Join(m.Dir, "data", "kek")); err == nil {
-		t.Error("there is a key-encryption key on the disk")
+		t.Error("there is a seal key on the disk")
 	}
 	m.Kill()
 	if err := w.RestartMember(w.Ctx, m); err != nil {
@@ -219,7 +219,7 @@ func TestVaultUpstreamAndTransit(t *testing.T) {
 	if err := w.LaunchMember(m); err != nil {
 		t.Fatal(err)
 	}
-	w.Eventually("the member says that its key-encryption key is out of reach", func() error {
+	w.Eventually("the member says that its seal key is out of reach", func() error {
 		data, err := os.ReadFile(filepath.Join(m.Dir, "log"))
 		if err == nil && !strings.Contains(string(data), "transit") {
 			err = fmt.Errorf("its log says nothing of transit")

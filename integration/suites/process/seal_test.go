@@ -122,7 +122,7 @@ func TestSealRotation(t *testing.T) {
 	}, w.Members...)
 }
 
-// TestSealKeyChanges moves a member's keyring from one key-encryption key to another, and refuses a wrong one.
+// TestSealKeyChanges moves a member's keyring from one seal key to another, and refuses a wrong one.
 func TestSealKeyChanges(t *testing.T) {
 	t.Parallel()
 	w := harness.NewWorld(t, 1, "")
@@ -181,7 +181,7 @@ func newToken(t *testing.T) hsmtest.Token {
 	return hsmtest.New(t)
 }
 
-// TestSealInToken keeps key-encryption keys and the x509 authority's key in a PKCS#11 token (SoftHSM, for real):
+// TestSealInToken keeps seal keys and the x509 authority's key in a PKCS#11 token (SoftHSM, for real):
 // nothing of the authority's key is in the cluster, each fault of the token is reported plainly, and none loses
 // anything.
 func TestSealInToken(t *testing.T) {
@@ -224,7 +224,7 @@ func TestSealInToken(t *testing.T) {
 		func(s harness.SealStatus) bool { return s.Active() == 2 && s.ValuesOld == "" }, w.Members...)
 	for _, m := range w.SealStatus(w.Members[0]).Members {
 		if !strings.HasPrefix(m.KEK, "pkcs11:token=") || strings.Contains(m.KEK, tok.PIN) {
-			t.Errorf("%s names its key-encryption key as %q", m.ID, m.KEK)
+			t.Errorf("%s names its seal key as %q", m.ID, m.KEK)
 		}
 	}
 

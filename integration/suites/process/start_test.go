@@ -129,24 +129,24 @@ func TestStartOnFoldersThatAreNotRight(t *testing.T) {
 			[]string{"raft/log.db is missing or empty", "join it again"},
 		},
 
-		"truncated key-encryption key": {
+		"truncated seal key": {
 			stopped, func(t *testing.T, p *harness.Place) { harness.Change(t, p.Data("kek"), harness.Half) }, "",
 			harness.ExitFailure,
 			[]string{"/kek", "32 raw bytes", "Restore it"},
 		},
-		"no key-encryption key": {
+		"no seal key": {
 			stopped, func(t *testing.T, p *harness.Place) { harness.RemoveAll(t, p.Data("kek")) }, "",
 			harness.ExitFailure,
 			[]string{"/kek", "no such file", "Restore the key file"},
 		},
-		"another member's key-encryption key": {stopped, func(t *testing.T, p *harness.Place) {
+		"another member's seal key": {stopped, func(t *testing.T, p *harness.Place) {
 			other, err := os.ReadFile(filepath.Join(killed, "kek"))
 			if err != nil {
 				t.Fatal(err)
 			}
 			harness.WriteFile(t, p.Data("kek"), other)
 		}, "", harness.ExitFailure, []string{"cannot decrypt", "/keyring", "/kek: ", "Restore the original key"}},
-		"loose key-encryption key": {stopped, func(t *testing.T, p *harness.Place) {
+		"loose seal key": {stopped, func(t *testing.T, p *harness.Place) {
 			chmod(t, p.Data("kek"), 0o644)
 		}, "", harness.ExitFailure, []string{"chmod 0600 ", "/kek"}},
 		"truncated keyring": {stopped, func(t *testing.T, p *harness.Place) {

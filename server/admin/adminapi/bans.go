@@ -36,7 +36,7 @@ func (s *Service) deleteKubeCluster(ctx context.Context, name string) error {
 func (s *Service) podsThatRemain(k *identity.KubeCluster) string {
 	switch {
 	case s.cfg.State.History().AllStamped(s.cfg.Now(), s.cfg.State.Authorities()):
-	case k.Kubeconfig != "": // otherwise even the SVIDs of 0.4.0 have the cluster's whole tag
+	case k.Kubeconfig != "": // otherwise even SVIDs without a stamp have the cluster's whole tag
 		return revocation.PodsThatRemain
 	}
 	return ""

@@ -24,7 +24,7 @@ type MemberInfo struct {
 	DiskTotal         uint64    `json:"disk_total,omitempty"`
 	Issuing           bool      `json:"issuing"`
 	NotIssuingBecause string    `json:"not_issuing_because,omitempty"`
-	KEK               string    `json:"kek,omitempty"`         // the URI of its key-encryption key
+	KEK               string    `json:"kek,omitempty"`         // the URI of its seal key
 	KEKTrouble        string    `json:"kek_trouble,omitempty"` // why that key would keep it from restarting
 	SealTerms         []uint32  `json:"seal_terms,omitempty"`
 	Now               time.Time `json:"now,omitzero"` // by its clock, at the time of the report
@@ -46,7 +46,7 @@ type MemberInfo struct {
 	// backups are encrypted with a seal key in a file, for lack of any other key.
 	BackupKeyFile      bool `json:"backup_key_file,omitempty"`
 	BackupsUseSealFile bool `json:"backups_use_seal_file,omitempty"`
-	// SealKeyInData says whether its key-encryption key is a file in its data_dir; nil: its version does not say.
+	// SealKeyInData says whether its seal key is a file in its data_dir; nil: its version does not say.
 	SealKeyInData *bool `json:"seal_key_in_data,omitempty"`
 	// Settings holds those that all members should share, by their names in server.yaml, unless they have their default
 	// value; nil: its version does not say. It always has the lifetimes, such as x509_ttl.

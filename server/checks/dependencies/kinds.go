@@ -29,7 +29,7 @@ var wordings = map[probe.Kind]wording{
 			"the authority when it leads",
 	},
 	probe.SealKey: {
-		check: "seal", subject: "the key-encryption key (seal.key)",
+		check: "seal", subject: "the seal key (seal.key)",
 		todo: "fix the cause (docs/operate/sealing.md). An affected member still runs, but do not restart it or " +
 			"change its data directory until then",
 	},

@@ -208,7 +208,7 @@ func (f fileCheck) noteSharedDisk(key, data string) {
 	f.reportOnce(finding.Finding{
 		Severity: severityNotice,
 		Subject:  f.at(key),
-		Problem: "the key-encryption key is on the same file system as the data that it protects (" + data + "), " +
+		Problem: "the seal key is on the same file system as the data that it protects (" + data + "), " +
 			"so anyone who gets the disk can decrypt the data",
 		Remedy: "move the key to another disk, or use an HSM, a KMS or Vault (docs/operate/sealing.md)",
 		Cause:  link,

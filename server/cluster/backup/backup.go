@@ -5,7 +5,7 @@
 //
 //	"countersign-backup\n"
 //	header length uint32, header (JSON, readable by anybody), CRC-32C of all before uint32
-//	wrapped length uint16, the file key wrapped under a key-encryption key, CRC-32C of this block uint32
+//	wrapped length uint16, the file key wrapped under the backup key, CRC-32C of this block uint32
 //	chunks: each 16384 bytes of the payload (the last one 1 to 16384) sealed with AES-256-GCM under the file key
 //
 // and the payload is
@@ -20,7 +20,7 @@
 // without the key.
 //
 // The file key is random, used for one file and never stored, so counter nonces are safe. Anyone with the
-// key-encryption key and the file controls the trust domain.
+// backup key and the file controls the trust domain.
 //
 // Format 2 differs only in its chunks. Each begins with a random nonce of 12 bytes, and the chunk's number and flag are
 // appended to its additional data instead. It is written under GODEBUG=fips140=only, which forbids encrypting with a
@@ -62,7 +62,7 @@ type Header struct {
 	Revision    uint64    `json:"revision"`  // of the state
 	Confirmed   bool      `json:"confirmed"` // a leader confirmed that the state held every acknowledged write
 	Size        int64     `json:"size"`      // of the payload, in bytes
-	Key         string    `json:"key"`       // URI of the key-encryption key that opens it
+	Key         string    `json:"key"`       // URI of the key that opens it
 }
 
 // FileSize returns the size of the whole file, given the offset of its first chunk.

@@ -301,14 +301,14 @@ func (s *Service) ExamineSeal(_ context.Context, x *checks.Report) {
 	}
 }
 
-// ExamineKEKs checks where the key-encryption keys are. A file gives no protection against someone who has the disk.
+// ExamineKEKs checks where the seal keys are. A file gives no protection against someone who has the disk.
 func (s *Service) ExamineKEKs(_ context.Context, x *checks.Report) {
 	for id, info := range x.Infos {
 		if strings.HasPrefix(info.KEK, "file:") {
 			x.Put(finding.Finding{
 				Severity: checks.Notice,
 				Subject:  place.Member(id),
-				Problem: "the member's key-encryption key is a local file. If the data is on the same disk, anyone " +
+				Problem: "the member's seal key is a local file. If the data is on the same disk, anyone " +
 					"who obtains the disk can decrypt it",
 				Remedy: "put the file on another disk and point seal.key at it, or set seal.key to a key in an " +
 					"HSM, a KMS or Vault and list the current key in seal.old_keys (see docs/operate/sealing.md)",

@@ -34,7 +34,7 @@ type Sealing struct {
 	Open func(ciphertext, ad []byte) ([]byte, error)
 	// Retain drops this member's data keys, except those that keep selects and those that seal a value on its disk.
 	Retain func(ctx context.Context, keep func(number uint32) bool) error
-	// Rewrap wraps this member's keyring anew, under its present key-encryption key.
+	// Rewrap wraps this member's keyring anew, under its present seal key.
 	Rewrap func(ctx context.Context) error
 	// Fetch gets another member's plaintext keyring by Member.Keyring.
 	Fetch func(ctx context.Context, m identity.Member) ([]byte, error)

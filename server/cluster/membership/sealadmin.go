@@ -217,8 +217,7 @@ func (s *Service) rotationProgress(number uint32) (*adminv1.SealProgress, error)
 	}, nil
 }
 
-// RewrapSeal seals everything under the active data key, and wraps this member's keyring under its present
-// key-encryption key.
+// RewrapSeal seals everything under the active data key, and wraps this member's keyring under its present seal key.
 func (s *Service) RewrapSeal(_ *adminv1.Empty, stream grpc.ServerStreamingServer[adminv1.SealProgress]) error {
 	c := &s.cfg.Sealing
 	if !c.enabled() {
@@ -231,7 +230,7 @@ func (s *Service) RewrapSeal(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 	s.cfg.Log.Info("keyring re-encrypted")
 	if err := stream.Send(&adminv1.SealProgress{
 		Phase: "rewrap", Done: 1, Total: 1,
-		Detail: "this member's keyring is encrypted with its current key-encryption key",
+		Detail: "this member's keyring is encrypted with its current seal key",
 	}); err != nil {
 		return err
 	}

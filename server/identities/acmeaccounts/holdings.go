@@ -107,7 +107,7 @@ func (v *survey) latest(account string) []livesvids.Holding {
 		if h.Fetched.IsZero() {
 			continue
 		}
-		// A later one may have been signed, and never downloaded. An earlier release sends no FetchedUntil.
+		// A later one may have been signed, and never downloaded. FetchedUntil may be absent.
 		h.IssuedAt, h.NotAfter = h.Fetched, cmp.Or(h.FetchedUntil, h.NotAfter.Add(h.Fetched.Sub(h.IssuedAt)))
 		if v.now.Sub(h.NotAfter) <= livesvids.KeepHolding {
 			out = append(out, h)

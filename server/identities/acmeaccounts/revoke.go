@@ -38,7 +38,7 @@ func (s *Service) Revoke(ctx context.Context, account, client string, leaf *x509
 	if authn.AuthorityOf(origin.ChainOf(leaf), s.cfg.Store.Authorities(), now) == "" || !o.IsACME() ||
 		len(leaf.URIs) != 1 {
 		return fmt.Errorf("%w: cannot revoke the certificate, because this ACME server does not recognize it. "+
-			"Certificates from an earlier release or a revoked authority are not recognized. Ask an operator to "+
+			"Certificates from a revoked authority are not recognized. Ask an operator to "+
 			"revoke its serial number", identity.ErrDenied)
 	}
 	r := revocation.Record{

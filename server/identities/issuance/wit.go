@@ -22,7 +22,7 @@ type WIT struct {
 	on      bool
 }
 
-// WIT returns the handler of IssueWIT. Unless on is set, it answers as an older member does.
+// WIT returns the handler of IssueWIT. Unless on is set, it answers that the call is not implemented.
 func (s *Service) WIT(on bool) *WIT { return &WIT{s, on} }
 
 // IssueWIT signs a WIT-SVID for each identity of one workload. It takes the steps of issue.go.

@@ -46,7 +46,7 @@ const (
 // certificate is what an audit record says about an X.509-SVID.
 type certificate struct {
 	serial, id       string
-	key              string // empty if a member of release 0.10.0 has issued it
+	key              string // empty if the stored record does not name it
 	member, workload string // see workloadKey
 	issued, expires  time.Time
 	revision         uint64

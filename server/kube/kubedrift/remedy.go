@@ -42,7 +42,7 @@ func remedy(old, next *identity.KubeCluster) (how, command string) {
 	return how, addCommand(next)
 }
 
-// addCommand repeats the whole registration. Unlike "kube update", it also works with the program of release 0.5.0.
+// addCommand repeats the whole registration.
 func addCommand(k *identity.KubeCluster) string {
 	command := "countersign kube add " + shellword.Quote(k.Name) + " --replace"
 	command += flag("--issuer", k.Issuers()...) + flag("--audience", k.Audience)

@@ -10,7 +10,7 @@ import (
 const defaultNamespace = "countersign"
 
 // CompleteJoins adds the flags that this installation needs to each "kube join" that a message suggests. Many packages
-// suggest that command, as do members of earlier releases, and they know only the cluster's name. A command that is
+// suggest that command, and they know only the cluster's name. A command that is
 // already complete stays as it is.
 func (s *Service) CompleteJoins(message string) string {
 	if !strings.Contains(message, " kube join ") {

@@ -27,7 +27,7 @@ const (
 // installation is what the chart says of itself in the ConfigMap countersign-joined. The members read it from the
 // cluster, because Helm or a GitOps tool can change it without a join.
 type installation struct {
-	// described is false for the chart of 0.4.0, which has no such ConfigMap. Only tokenLife is set then.
+	// described is false for a cluster that has no such ConfigMap. Only tokenLife is set then.
 	described bool
 	namespace string
 	tokenLife time.Duration // that the members are to ask for

@@ -142,7 +142,7 @@ func TestScheduleAfterARestart(t *testing.T) {
 	}
 }
 
-// newKeys are a key-encryption key and a keyring, for backups.
+// newKeys are a backup key and a keyring, for backups.
 func newKeys(t *testing.T) (seal.KEK, *seal.Keyring) {
 	t.Helper()
 	key, err := seal.OpenKEK(t.Context(), "file:"+filepath.Join(t.TempDir(), "kek"), seal.Options{})

@@ -31,7 +31,7 @@ import (
 //	lock              one process at a time
 //	member.json       whose folder this is; written last, so that a crash before it starts over
 //	first-start.json  whether a member without data may create a CA: see package firststart
-//	kek               the key-encryption key, unless seal.key names another
+//	kek               the seal key, unless seal.key names another
 //	keyring           the data keys, wrapped under it
 //	member.key        its lasting key, sealed under a data key: see memberkey.go
 //	authorities.json  whom to trust, as the state last said: see known.go
@@ -43,7 +43,7 @@ import (
 //	revocations.json  the revocations of SVIDs that it has seen, until they expire
 //	backup.json       a revision of the present history that a backup includes
 //	own-backups.json  the backups that were made from this folder, which are the only ones that the member deletes
-//	backup-key.sealed the cluster's backup key, wrapped under the key-encryption key
+//	backup-key.sealed the cluster's backup key, wrapped under the seal key
 //	left              the member left its cluster: the rest is forgotten at the next start, see left.go
 //	raft/, state/     the log and the state
 //
@@ -82,12 +82,12 @@ const maxStateFile = 4 << 20
 // Options configures Open.
 type Options struct {
 	// Origin finds a cluster for an empty folder. It may read d.MemberKey and call d.SaveKnown, d.Restore and
-	// d.DiscardRestore. Open does not call it before the key-encryption key has been seen to work.
+	// d.DiscardRestore. Open does not call it before the seal key has been seen to work.
 	Origin func(ctx context.Context, d *Dir) (Origin, error)
 	// Unattended is for the pods of a StatefulSet, whose folders no operator cleans up. Open then removes the data of
 	// a member that has left, the remains of an interrupted restore, and the file kek once another key replaces it.
 	Unattended bool
-	// Waiting, if set, makes Open wait while the service that holds the key-encryption key is unavailable. It is called
+	// Waiting, if set, makes Open wait while the service that holds the seal key is unavailable. It is called
 	// with the reason after each such attempt, and with nil when the wait is over.
 	Waiting func(error)
 }

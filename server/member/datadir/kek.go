@@ -162,7 +162,7 @@ func (d *Dir) CheckKeyring(ctx context.Context) error {
 	return err
 }
 
-// The pauses between attempts while the service that holds the key-encryption key is unavailable.
+// The pauses between attempts while the service that holds the seal key is unavailable.
 const (
 	minRetry = time.Second
 	maxRetry = 30 * time.Second
@@ -190,7 +190,7 @@ func (d *Dir) waitForKEK(ctx context.Context, f func() error) error {
 		}
 		d.waiting(err)
 		if !backoff.Wait(ctx) {
-			return fmt.Errorf("waiting for the key-encryption key (seal.key) was interrupted: %w", err)
+			return fmt.Errorf("waiting for the seal key (seal.key) was interrupted: %w", err)
 		}
 	}
 }

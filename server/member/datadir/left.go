@@ -20,7 +20,7 @@ func (d *Dir) MarkLeft() error {
 }
 
 // clearIfLeft empties the folder of a member that has left, so that it joins again. It keeps the audit log and the
-// key-encryption key. It removes the mark last, so that the next start finishes the work after a crash.
+// seal key. It removes the mark last, so that the next start finishes the work after a crash.
 func (d *Dir) clearIfLeft(ctx context.Context) error {
 	if _, err := os.Stat(d.File(leftFile)); errors.Is(err, fs.ErrNotExist) {
 		return nil

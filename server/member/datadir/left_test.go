@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// The folder of a member that left is emptied except for the audit log and the key-encryption key, even if a crash
+// The folder of a member that left is emptied except for the audit log and the seal key, even if a crash
 // interrupts that.
 func TestForget(t *testing.T) {
 	d := &Dir{path: t.TempDir()}

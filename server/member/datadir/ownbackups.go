@@ -8,8 +8,8 @@ import (
 	"countersign.io/countersign/server/member/backups"
 )
 
-// ownBackupsFile holds backups.Owned. It is written before member.json, so only a data directory of release 0.10.0 or
-// earlier lacks it. It is not part of backup.json, because those releases would drop it from there after a rollback.
+// ownBackupsFile holds backups.Owned. It is written before member.json, so a data directory lacks it only if that
+// directory is older than this format. It is a file of its own beside backup.json.
 const ownBackupsFile = "own-backups.json"
 
 // maxOwnBackupsFile has room for as many names as a bucket may list, in case the member may not delete any.

@@ -1,4 +1,4 @@
-// Package sealkey opens the key-encryption keys that a member's configuration names: seal.key and backup.key. It
+// Package sealkey opens the keys that a member's configuration names: seal.key and backup.key. It
 // also reads and writes the copies of the cluster's backup key.
 package sealkey
 
@@ -52,7 +52,7 @@ func OpenBackup(ctx context.Context, c *config.Server) (_ seal.KEK, closeKEK fun
 func OpenForBackups(ctx context.Context, c *config.Server, uri string) (_ seal.KEK, closeKEK func(), err error) {
 	kek, closeKEK, err := openExisting(ctx, c, uri)
 	if err != nil {
-		return nil, nil, fmt.Errorf("%w: cannot load the backup encryption key (backup.key, or --key): %w",
+		return nil, nil, fmt.Errorf("%w: cannot load the backup key (backup.key, or --key): %w",
 			identity.ErrPrecondition, err)
 	}
 	return kek, closeKEK, nil
@@ -83,8 +83,7 @@ func closer(kek seal.KEK, client *vault.Client) func() {
 	}
 }
 
-// Options returns the settings that some kinds of key-encryption keys need. The caller closes the client, if there is
-// one.
+// Options returns the settings that some kinds of keys need. The caller closes the client, if there is one.
 func Options(c *config.Server) (seal.Options, *vault.Client, error) {
 	v := c.Seal.Vault
 	if v == nil {

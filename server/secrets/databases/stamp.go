@@ -15,11 +15,11 @@ import (
 // exceptions for Vault clients. The stamp covers the CA file as it was given, so a rotation of our roots changes none.
 //
 // The end of a lease's ID is a stamp, which is a hash of the settings that the login was made with. The ID is the one
-// place that needs no new feature level, and that survives when a 0.5.0 member rewrites the lease or the settings. The
-// comparison also needs no clock.
+// part that never changes when a member rewrites the lease or the settings, and the comparison of stamps needs no
+// clock.
 
 const (
-	// stampMark begins a stamp. One in a million of the random IDs of 0.5.0 has it too, and that login is replaced.
+	// stampMark begins a stamp. One in a million of the IDs without a stamp has it too, and that login is replaced.
 	stampMark = "2set"
 	// stampLength includes the mark, which leaves 30 bits for the hash.
 	stampLength = 10
@@ -41,7 +41,7 @@ func (c *settings) stamp() string {
 
 // outdates reports whether the lease's login was made with other settings than these.
 //
-// The leases of 0.5.0 have no stamp. They count as current until this release changes the settings, because otherwise
+// A stored lease may have no stamp. It counts as current until the settings next change, because otherwise
 // an upgrade would take the login from every application that cannot read a new one.
 func (c *settings) outdates(l *secret.Lease) bool {
 	if stampOf(l) == "" {

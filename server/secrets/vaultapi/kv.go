@@ -101,7 +101,7 @@ func dataOf(value []byte) any {
 }
 
 // withFields adds the fields of a JSON object that was not saved as plain UTF-8. The whole value keeps its key, under
-// which the clients of earlier releases read it.
+// which a client may already read it.
 func withFields(data object, value []byte) object {
 	fields, _ := secretfield.Parse(value) // any other value has no fields
 	for name, raw := range fields {

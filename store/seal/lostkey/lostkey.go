@@ -1,4 +1,4 @@
-// Package lostkey holds the advice that every error about a lost key-encryption key ends with.
+// Package lostkey holds the advice that every error about a lost seal key ends with.
 package lostkey
 
 // Advice says how to replace a member whose key is lost. It keeps the old directory, in case the key is found later.

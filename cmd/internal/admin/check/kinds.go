@@ -58,9 +58,9 @@ var Kinds = []Kind{
 		"keys that are still encrypted with an old data key, and members that could not decrypt their keyring " +
 			"after a restart"},
 	{"kek", "countersign seal status",
-		"a key-encryption key that is stored in a file, or that only some members keep in `data_dir`"},
+		"a seal key that is stored in a file, or that only some members keep in `data_dir`"},
 	{"kek-here", "countersign seal status",
-		"a key-encryption key on the same file system as the data that it protects, or a readable backup key " +
+		"a seal key on the same file system as the data that it protects, or a readable backup key " +
 			"beside the backups"},
 	{"files", "", "a member's files that other users of its machine can read or change"},
 	{"agent-here", "", "an agent on this machine that could read the member's keys"},

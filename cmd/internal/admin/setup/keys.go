@@ -128,7 +128,7 @@ func (a *Answers) inspectKeyFile(name, path string) (keyFile, error) {
 	return keyFile{path: path, key: key, found: info}, nil
 }
 
-// storeKeys writes the keys raw, which is the only form that release 0.9.0 reads.
+// storeKeys writes the keys raw, whichever encoding they were given in.
 func (a *Answers) storeKeys(out io.Writer) error {
 	for _, k := range a.production.keys {
 		if k.found != nil && a.found.joined { // the files of a member that has run stay exactly as they are
