@@ -105,8 +105,6 @@ func chosenTable(r backups.Report, choice backups.Choice) cli.Table {
 
 func restoredTable(r *datadir.Restored, choice backups.Choice) cli.Table {
 	t := chosenTable(r.Backup, choice)
-	t.Rows = append(t.Rows, []string{"restored as", fmt.Sprintf("member %s in %s", r.Member, r.DataDir)},
-		[]string{"continues from", fmt.Sprintf("revision %d, bundle sequence %d", r.State.Revision, r.State.Sequence)})
 	for i, n := range r.Next {
 		label := "next step " + strconv.Itoa(i+1)
 		t.Rows = append(t.Rows, []string{label, n})

@@ -31,17 +31,6 @@ func kubernetesRescue(h backup.Header, now time.Time) string {
 		"docs/secrets/kubernetes.md#encrypt-kubernetes-own-secrets)"
 }
 
-// laterKeysStep covers the transit keys that the backup cannot know. It speaks of Kubernetes only if the backup shows
-// that the cluster served Kubernetes.
-func laterKeysStep(hasKubernetes bool, rescue string) string {
-	if hasKubernetes {
-		return "If Kubernetes began to use a transit key after this backup, create that key again. In that case, " +
-			rescue
-	}
-	return "Transit keys and key versions that are newer than the backup are lost. If you had any, read " +
-		"docs/operate/restore.md#what-going-back-undoes before you restart the programs that use them"
-}
-
 // kubernetesSteps warns of a backup's transit key, unless Kubernetes does not use it.
 func (d *Dir) kubernetesSteps(sealed *secret.Sealed, keyring *seal.Keyring, rescue string) []string {
 	name := strings.TrimPrefix(sealed.Name, secret.TransitPrefix)

@@ -105,14 +105,18 @@ func (d *Dir) Restore(
 	}
 	res.State = backups.ReportState(out)
 	res.Next = append(nextSteps(sum, h, cmp.Or(d.StartCommand, "countersign server run")), keySteps...)
+	if sum.KubeClusters > 0 || len(keySteps) > 0 { // the backup cannot know the transit keys that came after it
+		res.Next = append(res.Next, "If Kubernetes began to use a transit key after this backup, create that key "+
+			"again. In that case, "+rescue)
+	}
 	res.Next = append(res.Next, BackupKeyStep(c, sum.BackupKey))
-	res.Next = append(res.Next, laterKeysStep(sum.KubeClusters > 0 || len(keySteps) > 0, rescue))
+
+	revoke := "If you revoked an authority as compromised after this backup, revoke it again immediately."
 	for _, a := range authorities {
 		if a.State.Vouched() {
 			res.Trusted = append(res.Trusted, string(a.Kind)+" "+a.ID)
-			res.Next = append(res.Next, fmt.Sprintf("The %s authority %s (%s) is trusted again. If it was revoked as "+
-				"compromised after this backup, revoke it again immediately: %s",
-				a.Kind, a.ID, a.State, distrust.Advice(a)))
+			revoke += fmt.Sprintf(" The %s authority %s (%s) is trusted again. To revoke it, run: `%s`",
+				a.Kind, a.ID, a.State, distrust.Advice(a))
 		}
 		if a.State == identity.AuthorityActive && len(a.Roots) > 0 {
 			res.Next = append(res.Next, "If a rotation revoked x509 authority "+a.ID+" after this backup, agents "+
@@ -120,6 +124,7 @@ func (d *Dir) Restore(
 				"--ack-deadline 10s --use-deadline 10s`")
 		}
 	}
+	res.Next = append(res.Next, revoke)
 	return res, nil
 }
 
@@ -245,36 +250,33 @@ func (d *Dir) restoreState(
 	return out, keyring, err
 }
 
-// nextSteps lists the steps that are left to the operator.
+// nextSteps lists the steps that follow every restore.
 func nextSteps(sum store.Summary, h backup.Header, startCommand string) []string {
-	repeat := "Repeat the changes made since " + h.CreatedAt.UTC().Format(time.RFC3339) + ". Later"
+	repeat := "Repeat the changes made since " + h.CreatedAt.UTC().Format(time.RFC3339)
 	if !h.Confirmed { // its member may have been cut off for any length of time, so the date would mislead
-		repeat = "Look in your audit log for the changes that the backup lacks, and repeat them. No leader confirmed " +
-			"the backup, so its data may be much older than the file. Missing"
+		repeat = "No leader confirmed the backup, so its data may be much older than the file. Repeat the changes " +
+			"that your audit log has and the backup lacks"
 	}
+	repeat += ", above all bans, revocations and deletions. Transit keys and secrets that are newer are lost, so " +
+		"read docs/operate/restore.md#what-going-back-undoes before you restart the programs that use them"
+
 	save := "If a secret and its policy or entry are both newer than the backup, save the secret from a workload " +
 		"now. Workloads lose that secret once this member starts"
-	put := "Store again any secrets that were written after the backup"
 	if h.Level < featurelevel.Epochs {
 		save = fmt.Sprintf("If a secret was written after the backup, save it from a workload now. The backup has "+
 			"feature level %d, so workloads lose that secret or get its older value once this member starts", h.Level)
 	} else {
-		put += ". To see which of them workloads still have, run: `countersign check`"
+		repeat += ". To see which lost secrets workloads still have, run: `countersign check`"
 	}
 	return []string{
 		"Make sure that no member of the old cluster is running, or can restart with its old data directory",
 		save,
-		"Start this member, which is now the only one in the cluster: `" + startCommand + "`. If the backup is " +
-			"days old, \"countersign status\" explains how to confirm that the clock is correct",
+		"Start this member, which is now the only one in the cluster: `" + startCommand + "`. If it does not " +
+			"become ready, \"countersign status\" says why",
 		"Join the other members again, with empty data directories. Create a token for each: `countersign token " +
 			"create --server`",
-		fmt.Sprintf("%s bans, evictions, revocations, entries and rotations are lost (agents in the backup: %d, "+
-			"banned: %d)", repeat, sum.Agents, sum.Banned),
-		"Anything that was deleted after the backup is back, so delete it again: entries, intentions, admin roles, " +
-			"federations, secrets and secret policies",
-		"Replace any join tokens that you have handed out, because the restore invalidated all of them",
-		"Check the agents. Those in the backup reconnect if this member is at an address that they know. Newer " +
-			"agents must attest again",
-		put,
+		repeat,
+		fmt.Sprintf("Join newer agents again, with new tokens, because no earlier token works. The others reconnect "+
+			"if they know this member's address (agents in the backup: %d, banned: %d)", sum.Agents, sum.Banned),
 	}
 }

@@ -35,12 +35,3 @@ func TestRestoreNamesADateOnlyForAConfirmedBackup(t *testing.T) {
 		}
 	}
 }
-
-func TestRestoreSpeaksOfKubernetesOnlyIfThereIsOne(t *testing.T) {
-	for _, hasKubernetes := range []bool{false, true} {
-		step := laterKeysStep(hasKubernetes, "rescue the Secrets")
-		if strings.Contains(step, "Kubernetes") != hasKubernetes || strings.Contains(step, "rescue") != hasKubernetes {
-			t.Errorf("with Kubernetes: %t, got the step %q", hasKubernetes, step)
-		}
-	}
-}

@@ -222,7 +222,9 @@ func (a *Answers) adviseProduction() {
 	if !config.IsBucket(s.backupDir) {
 		a.result.Next = append(a.result.Next, "Copy the backups in "+s.backupDir+" to another machine regularly")
 	}
-	a.result.Next = append(a.result.Next,
-		"Give the timers' services an OnFailure=, so that somebody learns of a failed check or rehearsal",
-		"Go through the rest of "+productionPage)
+	if len(a.timers) > 0 || a.packagedUser() != nil { // a container has no timers
+		a.result.Next = append(a.result.Next,
+			"Give the timers' services an OnFailure=, so that somebody learns of a failed check or rehearsal")
+	}
+	a.result.Next = append(a.result.Next, "Go through the rest of "+productionPage)
 }

@@ -171,10 +171,13 @@ func TestProductionSetsUpANewMember(t *testing.T) {
 			if strings.Contains(s.files()["etc/server.yaml"], "#seal:") {
 				t.Errorf("%s: server.yaml still offers a second seal section", role)
 			}
-			for _, step := range []string{"password manager", "delete " + s.BackupKeyFile, "Copy the", "OnFailure="} {
+			for _, step := range []string{"password manager", "delete " + s.BackupKeyFile, "Copy the"} {
 				if !strings.Contains(next, step) {
 					t.Errorf("%s: the next steps lack %q:\n%s", role, step, next)
 				}
+			}
+			if strings.Contains(next, "timers") {
+				t.Errorf("%s: the next steps speak of timers, which only the package has:\n%s", role, next)
 			}
 			sealKeys[s.key("etc/kek")] = true
 		}
