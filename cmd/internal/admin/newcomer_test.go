@@ -102,3 +102,12 @@ func TestUnknownCommandSuggestsOnlyWhatWasMeant(t *testing.T) {
 		}
 	}
 }
+
+func TestHelpShowsASwitchByItsName(t *testing.T) {
+	for _, line := range []string{"entry create --help", "help entry create"} {
+		_, out, _ := runAlone(t, strings.Fields(line))
+		if strings.Contains(out, "true|false") || !strings.Contains(out, "  -h, --help  ") {
+			t.Errorf("%s prints\n%s\nwant --help, and no values after it", line, out)
+		}
+	}
+}

@@ -19,6 +19,29 @@ func introduce(c *cobra.Command) error {
 	return err
 }
 
+// plainSwitch hides from pflag that a value is a switch. pflag would print "[=true|false]" after the flag's name.
+type plainSwitch struct{ pflag.Value }
+
+// plainSwitches makes the help show a switch by its name alone.
+func plainSwitches(root *cobra.Command) {
+	full := root.UsageFunc()
+	root.SetUsageFunc(func(c *cobra.Command) error {
+		values := map[*pflag.Flag]pflag.Value{}
+		hide := func(f *pflag.Flag) {
+			if f.Value.Type() == "bool" {
+				values[f], f.Value = f.Value, plainSwitch{f.Value}
+			}
+		}
+		c.LocalFlags().VisitAll(hide)
+		c.InheritedFlags().VisitAll(hide)
+		err := full(c)
+		for f, value := range values {
+			f.Value = value
+		}
+		return err
+	})
+}
+
 // foldGlobalFlags makes --help name the flags that many commands share without describing them, so that a command's own
 // flags stand out. The command help describes them all.
 func foldGlobalFlags(root *cobra.Command) {

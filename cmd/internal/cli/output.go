@@ -98,6 +98,7 @@ func execute(root *cobra.Command, args []string, stdout io.Writer, stderr *error
 	settleFormats(root) // before anything wraps the value of -o
 	wholeLists(root)
 	lenient(root, args)
+	plainSwitches(root)
 	foldGlobalFlags(root)
 	err := root.Execute()
 	if e, ok := errors.AsType[*exit.Error](err); ok {
