@@ -49,13 +49,15 @@ func TestRotationLines(t *testing.T) {
 			Ready: 1, Total: 3, Svids: 1, Waiting: []*adminv1.Gate_Waiting{
 				{Name: "m2", Because: "it lasts", Until: in(42 * time.Minute)},
 				{Name: "m3", Because: "it outlasts the deadline", Until: in(2 * time.Hour)},
+				{Name: "settling", Because: "workloads need time"},
 			},
 		}}, `Step 3 of 3: waiting for SVIDs from the old authority to be replaced or expire
   Deadline: 2030-01-01T13:00:00Z (within 1 hour)
   Conditions met: 1 of 3 (1 old SVID left)
   Waiting for: m2: it lasts
     Wait ends by: 2030-01-01T12:42:00Z (within 42 minutes)
-  Waiting for: m3: it outlasts the deadline`},
+  Waiting for: m3: it outlasts the deadline
+  Pausing: workloads need time`},
 		{&adminv1.Rotation{Phase: "activate", Gate: many, Deadline: in(-time.Hour)},
 			`Step 2 of 3: waiting until everyone trusts the new authority
   Deadline: 2030-01-01T11:00:00Z (passed)

@@ -185,11 +185,14 @@ func gateRows(g *adminv1.Gate, deadline *timestamppb.Timestamp, now time.Time) [
 	}
 	rows := [][]string{{"Conditions met:", ready}}
 	for _, w := range g.Waiting {
-		who := w.Name
-		if w.AgentName != "" {
-			who = "agent " + w.AgentName
+		switch {
+		case w.AgentName != "":
+			rows = append(rows, []string{"Waiting for:", "agent " + w.AgentName + ": " + w.Because})
+		case w.Name == "settling" || w.Name == "publishing": // these are pauses, and wait for nobody
+			rows = append(rows, []string{"Pausing:", w.Because})
+		default:
+			rows = append(rows, []string{"Waiting for:", w.Name + ": " + w.Because})
 		}
-		rows = append(rows, []string{"Waiting for:", who + ": " + w.Because})
 		if w.Until != nil && (deadline == nil || w.Until.AsTime().Before(deadline.AsTime())) {
 			rows = append(rows, []string{"  Wait ends by:", describeLimit(w.Until, now)})
 		}
