@@ -173,7 +173,9 @@ func (a *admin) auditQuery() *cobra.Command {
 // printRecords prints the records of the cluster, or of one member.
 func (a *admin) printRecords(cmd *cobra.Command, q *adminv1.AuditQuery, f *auditFilter) error {
 	progress := cli.NewStatusLine(cmd.ErrOrStderr())
-	p := &recordPrinter{to: cmd.OutOrStdout(), progress: progress, json: a.out.JSON(), withMember: !f.local}
+	p := &recordPrinter{
+		to: cmd.OutOrStdout(), progress: progress, json: a.out.JSON(), wide: a.out.Wide(), withMember: !f.local,
+	}
 	if f.changes {
 		p.changes = auditwords.NewChanges(q.Outcome == string(audit.Refused))
 	}

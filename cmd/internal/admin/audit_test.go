@@ -18,16 +18,33 @@ func TestRecordLine(t *testing.T) {
 		Reason:    "bad\ntoken \u202e",
 		RequestID: "Q-1", Details: audit.Details{{Key: "k", Value: "v\r"}},
 	}}
-	line := recordLine(r, auditwords.Names{})
+	line := recordLine(r, auditwords.Names{}, false)
 	if strings.ContainsAny(line, "\n\r\x1b\u202e") || !strings.Contains(line, "[Q-1]") ||
 		!strings.Contains(line, `bad\ntoken`) {
 		t.Errorf("%q", line)
 	}
 }
 
+func TestOnlyAWideRecordLineRepeatsItself(t *testing.T) {
+	r := &audit.Record{Event: audit.Event{
+		Reason:  "no policy allows it. To see why, run: `countersign check`",
+		Details: audit.Details{{Key: "after", Value: "{"}, {Key: "after_02", Value: "}"}, {Key: "can", Value: "read"}},
+	}}
+	for _, wide := range []bool{false, true} {
+		line := recordLine(r, auditwords.Names{}, wide)
+		for text, want := range map[string]bool{
+			"after=": wide, "after_02=": wide, "countersign check": wide, `can="read"`: true, "no policy allows": true,
+		} {
+			if strings.Contains(line, text) != want {
+				t.Errorf("with wide = %t, want %q in the line: %t, got %s", wide, text, want, line)
+			}
+		}
+	}
+}
+
 func TestRecordLineLabelsUID(t *testing.T) {
 	r := &audit.Record{Event: audit.Event{Who: audit.Who{Kind: "operator", UID: "0"}}}
-	if line := recordLine(r, auditwords.Names{}); !strings.Contains(line, "  a local admin (uid 0) ") {
+	if line := recordLine(r, auditwords.Names{}, false); !strings.Contains(line, "  a local admin (uid 0) ") {
 		t.Errorf("%q", line)
 	}
 }

@@ -20,6 +20,7 @@ type recordPrinter struct {
 	to               io.Writer
 	progress         *cli.StatusLine
 	json, withMember bool
+	wide             bool
 	names            auditwords.Names
 	changes          *auditwords.Changes // nil: every record is printed
 	printed          bool
@@ -87,7 +88,7 @@ func (p *recordPrinter) format(line string) string {
 	if err != nil {
 		return fmt.Sprintf("Damaged record %q. Check the log with \"countersign audit verify\".", line)
 	}
-	return identity.Printable(recordLine(r, p.names) + p.origin(r))
+	return identity.Printable(recordLine(r, p.names, p.wide) + p.origin(r))
 }
 
 func (p *recordPrinter) origin(r *audit.Record) string {
@@ -97,8 +98,15 @@ func (p *recordPrinter) origin(r *audit.Record) string {
 	return "  at " + auditwords.Quote(r.Member)
 }
 
+// isBrief is false for an empty detail, and for the whole versions of a changed record. They repeat the other details
+// as JSON, and --changes compares them. A long detail continues under keys such as after_02.
+func isBrief(d audit.Detail) bool {
+	key := strings.TrimRight(d.Key, "_0123456789")
+	return d.Value != "" && key != audit.BeforeKey && key != audit.AfterKey
+}
+
 // recordLine formats a record as one line. It quotes text from callers, which may contain any character.
-func recordLine(r *audit.Record, names auditwords.Names) string {
+func recordLine(r *audit.Record, names auditwords.Names, wide bool) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "%s  %-9s %-22s  %s", r.Time.UTC().Format("2006-01-02T15:04:05.000Z"), r.Outcome, r.Action,
 		names.Sentence(&r.Event))
@@ -106,7 +114,9 @@ func recordLine(r *audit.Record, names auditwords.Names) string {
 		return b.String() + "  " + trafficVerdict(&t)
 	}
 	for _, d := range r.Details {
-		fmt.Fprintf(&b, "  %s=%q", d.Key, d.Value)
+		if wide || isBrief(d) {
+			fmt.Fprintf(&b, "  %s=%q", d.Key, d.Value)
+		}
 	}
 	from := ""
 	if r.Who.ID != "" { // otherwise the sentence has it
@@ -118,7 +128,11 @@ func recordLine(r *audit.Record, names auditwords.Names) string {
 		}
 	}
 	if r.Reason != "" {
-		fmt.Fprintf(&b, "  %q", auditwords.Reason(r.Reason))
+		reason := auditwords.Reason(r.Reason)
+		if !wide { // that command repeats the names in the line
+			reason, _, _ = strings.Cut(reason, ". To see why, run: ")
+		}
+		fmt.Fprintf(&b, "  %q", reason)
 	}
 	if r.RequestID != "" {
 		fmt.Fprintf(&b, "  [%s]", auditwords.Quote(r.RequestID))

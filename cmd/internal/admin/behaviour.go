@@ -44,6 +44,8 @@ type behaviour struct {
 	// files says that the command opens a member's files, and so may have to run as the member's user.
 	files fileUse
 
+	// brief says that the saved record only repeats the command line, so a person sees it only with -o wide.
+	brief bool
 	// done is printed after a success, with NAME for the argument. A command that needs more than its argument to say
 	// what it has changed calls confirm instead.
 	done string

@@ -21,6 +21,11 @@ type outcome struct {
 	table    func() cli.Table // nil: only -o json and yaml print anything
 }
 
+// omitsRecord reports whether the command leaves out the record that it has saved, because the confirmation names it.
+func (a *admin) omitsRecord(cmd *cobra.Command) bool {
+	return a.behaviours[cmd].brief && a.confirms(cmd) && !a.out.Wide()
+}
+
 // nothingReturned is the outcome of a call that returns nothing.
 func nothingReturned(_ *adminv1.Empty, err error) (outcome, error) {
 	value := &struct {
@@ -67,7 +72,7 @@ func (a *admin) printChange(cmd *cobra.Command, out outcome, effects *adminv1.Pr
 
 	who := whoChanges{effects.GetGains(), effects.GetLosses(), effects.GetNamedWarnings()}
 	out.value = withInUse(cli.Merged{out.value, who}, effects.GetInUse())
-	if out.table == nil {
+	if out.table == nil || a.omitsRecord(cmd) {
 		err = a.printIfJSON(cmd, out.value)
 	} else {
 		err = a.out.Print(cmd.OutOrStdout(), out.value, out.table)

@@ -128,7 +128,7 @@ func entryCreate(a *admin) *cobra.Command {
 				return entryOutcome(e, err)
 			})
 		},
-	}, behaviour{dryRun: true, strict: true, accept: true})
+	}, behaviour{dryRun: true, strict: true, accept: true, brief: true})
 	f.add(a, cmd)
 	return cmd
 }

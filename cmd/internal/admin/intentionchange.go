@@ -196,7 +196,7 @@ All changes of a file take effect at once, or none does, so the command is safe 
 				return intentionOutcome(cmd, &res, conn), err
 			})
 		},
-	}, behaviour{dryRun: true, strict: true, accept: true})
+	}, behaviour{dryRun: true, strict: true, accept: true, brief: true})
 	f.add(a, cmd)
 	file = ruleFileFlag(cmd)
 	return cmd

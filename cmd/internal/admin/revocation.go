@@ -109,7 +109,7 @@ with --block the role operator. The SVIDs of admins, people and downstream clust
 			res.Effects, res.Losses = append(res.Effects, loss), append(res.Losses, loss)
 		}
 	}
-	return a.declare(cmd, behaviour{dryRun: true, addToPreview: addEarlier, strict: true})
+	return a.declare(cmd, behaviour{dryRun: true, addToPreview: addEarlier, strict: true, brief: true})
 }
 
 // createRevocation repeats a request that a member could not complete, as when the leader failed in the middle of it.
@@ -190,8 +190,18 @@ func (a *admin) printRevocation(cmd *cobra.Command, r *adminv1.Revocation) error
 			"created_at":    cli.Row("created", timeCell(r.CreatedAt)+" by "+orDash(r.CreatedBy)),
 			"created_by":    nil,
 			"blocked_until": cli.Row("blocked until", blockCell(r)),
-			"report":        reportRows(r.Kind, cutOff, r.Report),
+			"report":        nil,
 		})
+		if a.omitsRecord(cmd) {
+			t.Rows = nil
+			if r.SpiffeId != r.Name {
+				t.Rows = cli.Row("SPIFFE ID", r.SpiffeId)
+			}
+			if r.BlockedUntil != nil {
+				t.Rows = append(t.Rows, cli.Row("blocked until", blockCell(r))...)
+			}
+		}
+		t.Rows = slices.Concat(taskRows(r.Report), enforcementRows(r.Kind, cutOff, r.Report), t.Rows)
 		t.Advice = []string{"not listed"}
 		return t
 	})
@@ -205,21 +215,48 @@ func blockCell(r *adminv1.Revocation) string {
 	return timeCell(r.BlockedUntil)
 }
 
-func reportRows(kind string, cutOff bool, r *adminv1.RevocationReport) (rows [][]string) {
+// taskRows says what is left for a person to do after a revocation.
+func taskRows(r *adminv1.RevocationReport) (rows [][]string) {
+	for _, h := range r.GetHolders() {
+		rows = append(rows, []string{"action needed", h.Who + ": " + h.Action})
+	}
+
+	var databases []string // their logins are read like secrets, but nobody can replace one
+	for i, name := range slices.Concat(r.GetSecrets(), r.GetReadableSecrets()) {
+		switch database, isLogin := strings.CutPrefix(name, secret.DatabasePrefix); {
+		case isLogin:
+			databases = append(databases, database)
+		case i < len(r.Secrets):
+			rows = append(rows, []string{"replace secret", name})
+		default:
+			rows = append(rows, []string{"replace secret", name + " (may have been read)"})
+		}
+	}
+	if r.GetSecretsIncomplete() {
+		rows = append(rows, []string{"not listed", "an attacker may have read more secrets. To see who may read " +
+			"which, run: `countersign secret policy list`"})
+	} else if r.GetSecretsSince() != nil && len(r.Secrets) == 0 {
+		rows = append(rows, []string{"secrets read", "none since " + timeCell(r.SecretsSince)})
+	}
+	if len(databases) > 0 {
+		rows = append(rows, []string{"database logins", strings.Join(databases, ", ") + ": the logins of the " +
+			"revoked SVIDs end automatically. If the attacker may know another login, revoke its ID too. To list " +
+			"the logins, run: `countersign database leases`"})
+	}
+	return rows
+}
+
+// enforcementRows says who still accepts the revoked SVIDs, and then who does not.
+func enforcementRows(kind string, cutOff bool, r *adminv1.RevocationReport) (rows [][]string) {
 	if r == nil {
 		return nil
 	}
 	add := func(name, format string, args ...any) {
 		rows = append(rows, []string{name, fmt.Sprintf(format, args...)})
 	}
-	for _, person := range r.People {
-		add("person", "%s", person)
-	}
 	if kind == "person" {
 		add("enforced by", "the members; nothing else accepts a person's SVID")
 	} else {
-		add("enforced by", "the members, %s and %s",
-			prose.Count(r.Agents, "agent", "agents"), prose.Count(r.Proxies, "proxy", "proxies"))
 		for _, m := range r.SilentMembers {
 			add("not enforced yet by", "possibly member %s, which did not answer", m)
 		}
@@ -230,47 +267,18 @@ func reportRows(kind string, cutOff bool, r *adminv1.RevocationReport) (rows [][
 			add("not enforced yet by", "%s", prose.Count(more, "more agent or proxy", "more agents or proxies"))
 		}
 		rows = append(rows, holderRows(r.TrustHolders)...)
-		add("not enforced by", "programs that verify SVIDs themselves, and federated trust domains. They accept a "+
-			"revoked SVID until it expires")
-		add("restart these",
-			"Envoy, and programs that use the SDK's ServerTLS or ClientTLS, to close their open connections")
+		add("not enforced by", "programs that verify SVIDs themselves, and some open connections "+
+			"(docs/fix/stolen-key.md#1-revoke)")
+		add("enforced by", "the members, %s and %s",
+			prose.Count(r.Agents, "agent", "agents"), prose.Count(r.Proxies, "proxy", "proxies"))
 	}
-	if r.ServedWorkloads > 0 && cutOff {
-		add("served by agents", "%s no new SVID for now",
-			prose.Count(r.ServedWorkloads, "workload gets", "workloads get"))
+
+	if served := prose.Count(r.ServedWorkloads, "workload gets", "workloads get"); r.ServedWorkloads > 0 && cutOff {
+		add("served by agents", "%s no new SVID for now", served)
 	} else if r.ServedWorkloads > 0 {
-		add("served by agents", "%s a new key and SVID automatically",
-			prose.Count(r.ServedWorkloads, "workload gets", "workloads get"))
+		add("served by agents", "%s a new key and SVID automatically", served)
 	}
-	for _, h := range r.Holders {
-		add("action needed", "%s: %s", h.Who, h.Action)
-	}
-	if r.SecretsSince != nil && r.SecretsIncomplete {
-		add("secrets read", "unknown; the audit logs show %d since %s", len(r.Secrets), timeCell(r.SecretsSince))
-	} else if r.SecretsSince != nil {
-		add("secrets read", "%d since %s", len(r.Secrets), timeCell(r.SecretsSince))
-	}
-	var databases []string // their logins are read like secrets, but nobody can replace one
-	for i, name := range slices.Concat(r.Secrets, r.ReadableSecrets) {
-		switch database, isLogin := strings.CutPrefix(name, secret.DatabasePrefix); {
-		case isLogin:
-			databases = append(databases, database)
-		case i < len(r.Secrets):
-			add("replace secret", "%s", name)
-		default:
-			add("replace secret", "%s (may have been read)", name)
-		}
-	}
-	if len(databases) > 0 {
-		add("database logins", "%s: the logins of the revoked SVIDs end automatically. If the attacker may know "+
-			"another login, revoke its ID too. To list the logins, run: `countersign database leases`",
-			strings.Join(databases, ", "))
-	}
-	if r.SecretsIncomplete {
-		add("not listed", "an attacker may have read more secrets. To see who may read which, run: `countersign "+
-			"secret policy list`")
-	}
-	return rows
+	return append(rows, cli.Row("person", r.People...)...)
 }
 
 func listRevocations(ctx context.Context, c adminv1.RevocationsClient) (*adminv1.ListRevocationsResponse, error) {

@@ -22,7 +22,7 @@ func TestOnlyABlockInForceShowsItsTime(t *testing.T) {
 
 func TestReportAsksToReplaceNoLogin(t *testing.T) {
 	var replace, logins []string
-	for _, row := range reportRows("id", false, &adminv1.RevocationReport{
+	for _, row := range taskRows(&adminv1.RevocationReport{
 		Secrets: []string{"database/shop", "shop/key"}, ReadableSecrets: []string{"database/pay", "databases"},
 	}) {
 		switch row[0] {

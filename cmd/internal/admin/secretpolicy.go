@@ -66,11 +66,14 @@ only the role security can mint or register the identities that the policy names
 			}
 			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
 				res, err := adminv1.NewSecretsClient(conn).SetSecretPolicy(ctx, &p)
-				a.confirm("Saved the policy on %s for %s", p.Prefix, p.Id)
+				if saved := res.GetPolicy(); saved != nil { // a deny adds to an earlier one, so it can differ from p
+					a.confirm("Saved the policy on %s for %s (%s %s)",
+						p.Prefix, p.Id, policyEffect(saved), strings.Join(saved.Can, ","))
+				}
 				return policyOutcome(res, func() cli.Table { return describePolicy(res.Policy) }, err)
 			})
 		},
-	}, behaviour{dryRun: true, strict: true, accept: true})
+	}, behaviour{dryRun: true, strict: true, accept: true, brief: true})
 	cmd.Flags().StringArrayVar(&ids, "id", nil, idUsage)
 	cmd.Flags().StringSliceVar(&p.Can, "can", nil,
 		"read, write, list; of transit keys: encrypt, decrypt, sign, verify, hmac")

@@ -59,10 +59,10 @@ func TestNoFieldIsHidden(t *testing.T) {
 			return warningsField.ReplaceAllString(out, "")
 		}
 
-		table, document := run("table", ""), run("json", "")
+		table, document := run("wide", ""), run("json", "")
 		for _, field := range m.fieldsSent() {
 			tried++
-			if run("table", field) == table && run("json", field) != document {
+			if run("wide", field) == table && run("json", field) != document {
 				t.Errorf("%s hides %s. It prints:\n%s", pathOf(c), field, table)
 			}
 		}

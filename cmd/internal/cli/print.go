@@ -89,6 +89,9 @@ func (o *Output) JSON() bool { return o.format == "json" || o.format == "yaml" }
 // Names reports whether the output is nothing but names.
 func (o *Output) Names() bool { return o.format == "name" }
 
+// Wide reports whether a person has asked for the details that the usual output leaves out.
+func (o *Output) Wide() bool { return o.format == "wide" }
+
 // Markdown reports whether the output is for a comment on a pull request.
 func (o *Output) Markdown() bool { return o.format == markdown }
 
@@ -177,7 +180,7 @@ func (o *Output) Print(w io.Writer, v any, table func() Table) error {
 	whole := bufio.NewWriterSize(w, 64<<10)
 	tw := tabwriter.NewWriter(whole, 0, 4, 2, ' ', 0)
 	line := func(cells []string) {
-		if t.Wide > 0 && o.format != "wide" {
+		if t.Wide > 0 && !o.Wide() {
 			cells = cells[:min(len(cells), len(t.Header)-t.Wide)]
 		}
 		safe := make([]string, len(cells))

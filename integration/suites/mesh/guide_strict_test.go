@@ -199,13 +199,18 @@ func (p *meshPlay) typeGuide(heading, words string) string {
 func (p *meshPlay) turnOn() string {
 	p.T.Helper()
 	const section = "Turn it on"
-	created := p.typeGuide(section, "intention create")
+	p.typeGuide(section, "intention create")
+	list := p.asAdmin("countersign intention list")
+	wide := regexp.MustCompile(`(?m)^(\S+) +allow +spiffe://[^/ ]+ +\S+/ns/` + p.NS + `/\* `).FindStringSubmatch(list)
+	if wide == nil {
+		p.T.Fatalf("the list lacks the guide's wide intention:\n%s", list)
+	}
 	page := p.typeGuide(section, "mesh status")
 	for _, command := range regexp.MustCompile(`countersign intention create .*`).FindAllString(page, -1) {
 		p.asAdmin(command)
 	}
 	p.typeGuide(section, "kubectl")
-	return regexp.MustCompile(`\b[A-Z2-7]{10,}\b`).FindString(created)
+	return wide[1]
 }
 
 // replaceWideIntention follows the section "Allow the callers". At first it overlooks the pool, which simulate must
