@@ -201,7 +201,8 @@ func (p *meshPlay) turnOn() string {
 	const section = "Turn it on"
 	p.typeGuide(section, "intention create")
 	list := p.asAdmin("countersign intention list")
-	wide := regexp.MustCompile(`(?m)^(\S+) +allow +spiffe://[^/ ]+ +\S+/ns/` + p.NS + `/\* `).FindStringSubmatch(list)
+	row := regexp.MustCompile(`(?m)^(\S+) +allow +spiffe://[^/ ]+/\* +\S+/ns/` + p.NS + `/\* `)
+	wide := row.FindStringSubmatch(list)
 	if wide == nil {
 		p.T.Fatalf("the list lacks the guide's wide intention:\n%s", list)
 	}
