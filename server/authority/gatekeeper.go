@@ -138,11 +138,33 @@ func (s *Gates) sequenceGate(ctx context.Context, sequence uint64, now time.Time
 
 // fetchTime returns how long a new key must be published for all who poll, and names the slowest of them.
 func (s *Gates) fetchTime(kind identity.AuthorityKind, newRoot bool) (longest time.Duration, who string) {
+	longest, who = s.slowestHolder(kind, newRoot)
+
 	// Only roots are published, so there is nothing to fetch for an X.509 authority under the same root.
 	if s.cfg.PublishAhead != nil && (newRoot || kind == identity.AuthorityJWT) {
-		longest = s.cfg.PublishAhead(kind)
+		if ahead := s.cfg.PublishAhead(kind); ahead >= longest {
+			return ahead, "kubelets, federated trust domains"
+		}
 	}
-	who = "kubelets, federated trust domains"
+	return longest, who
+}
+
+// activationFetchTime is fetchTime for the step that lets a prepared authority sign.
+//
+// A downstream cluster that follows a tainted or lost root gives the kubelets no time, because its calls to the other
+// clusters may be failing until it signs. If the upstream cluster has waited for this one, the kubelets have already
+// had their time (awaitsFetches). Partners and ACME hosts keep theirs, because they could not catch up by themselves.
+func (s *Gates) activationFetchTime(a *identity.Authority, r *identity.Rotation) (longest time.Duration, who string) {
+	newRoot := s.cfg.Holders.BringsRoot(a)
+	_, isDownstream := s.cfg.Holders.Upstream()
+	if isDownstream && r.Taint && a.Kind == identity.AuthorityX509 {
+		return s.slowestHolder(a.Kind, newRoot)
+	}
+	return s.fetchTime(a.Kind, newRoot)
+}
+
+// slowestHolder is fetchTime for only the clients that the cluster knows of.
+func (s *Gates) slowestHolder(kind identity.AuthorityKind, newRoot bool) (longest time.Duration, who string) {
 	for _, h := range s.cfg.Holders.Outside(kind) {
 		if h.FetchTime > longest && (newRoot || h.Kind != rollout.ACME) {
 			longest, who = h.FetchTime, string(h.Kind)+" "+h.Name

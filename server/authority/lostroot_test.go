@@ -63,6 +63,31 @@ func TestSiteFollowsASecondLostRoot(t *testing.T) {
 	}
 }
 
+// Calls between the clusters fail until the downstream cluster signs below the new root.
+func TestALostRootIsReplacedWithoutWaitingForKubelets(t *testing.T) {
+	for _, hasACMEHost := range []bool{false, true} {
+		s := newSite(t)
+		gates := s.srv.cfg.Gates
+		gates.cfg.PublishAhead = func(identity.AuthorityKind) time.Duration { return 8 * time.Minute }
+		s.account(time.Hour, hasACMEHost)
+		first := s.Active(x509Kind)
+
+		s.up.Rotate(t)
+		s.publish()
+		for range 30 {
+			s.run(time.Second)
+		}
+		if waits := s.Active(x509Kind).ID == first.ID; waits != hasACMEHost {
+			t.Errorf("with an ACME host: %t, the first authority still signs: %t", hasACMEHost, waits)
+		}
+
+		otherRoot := &identity.Authority{Kind: x509Kind, Cert: []byte("another root")}
+		if got, _ := gates.activationFetchTime(otherRoot, &identity.Rotation{}); got != 8*time.Minute {
+			t.Errorf("an ordinary rotation waits for %v, want eight minutes", got)
+		}
+	}
+}
+
 func TestExtendedRootIsRenewedButNotLost(t *testing.T) {
 	for lost, reissue := range map[bool]func(roottest.Root, testing.TB) roottest.Root{
 		false: roottest.Root.Extended, true: roottest.Root.Renamed,
