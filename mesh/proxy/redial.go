@@ -7,12 +7,13 @@ import (
 	"sync"
 	"time"
 
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh/intention"
 )
 
 const (
 	redialPause, redialTimeout = time.Second, 2 * time.Second
-	// failedFor is how recent a failure must be at the start of Redial. It equals deadFor in mesh/capture.
+	// failedFor is how recent a failure must be to be redialled. It equals deadFor in mesh/capture.
 	failedFor = 10 * time.Minute
 	maxFailed = 64
 )
@@ -37,6 +38,12 @@ func (all *predials) noteDial(d failedDial, failed bool) {
 	}
 }
 
+func (all *predials) failures() []failedDial {
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	return slices.Clone(all.failed)
+}
+
 // Redial takes the place of Predial while the agent is away, until stop is called. It keeps dialling each address
 // whose last predial has failed, until that address accepts.
 //
@@ -46,13 +53,21 @@ func (all *predials) noteDial(d failedDial, failed bool) {
 func (p *Proxy) Redial(ctx context.Context) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
-	p.predials.mu.Lock()
-	defer p.predials.mu.Unlock()
-	for _, d := range p.predials.failed {
-		if p.cfg.Now().Sub(d.at) < failedFor {
-			running.Go(func() { p.redial(ctx, d) })
+	running.Go(func() {
+		// A predial to a silent address outlasts the queue, so its failure can arrive after the first round.
+		begun := map[netip.AddrPort]bool{}
+		for {
+			for _, d := range p.predials.failures() {
+				if !begun[d.to] && p.cfg.Now().Sub(d.at) < failedFor {
+					begun[d.to] = true
+					running.Go(func() { p.redial(ctx, d) })
+				}
+			}
+			if !retry.Sleep(ctx, redialPause) {
+				return
+			}
 		}
-	}
+	})
 	return func() {
 		cancel()
 		running.Wait()
@@ -75,10 +90,8 @@ func (p *Proxy) redial(ctx context.Context, d failedDial) {
 			s.reset()
 			return
 		}
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, redialPause) {
 			return
-		case <-time.After(redialPause):
 		}
 	}
 }

@@ -83,6 +83,31 @@ func TestRedialGoesOnUntilTheDestinationAccepts(t *testing.T) {
 	}
 }
 
+// A predial can fail long after the agent has gone, and the pod's rules refuse its address all the same.
+func TestRedialTakesAFailureThatArrivesLate(t *testing.T) {
+	t.Parallel()
+	r := newRedialling(t)
+	const early, late = "192.0.2.1:80", "192.0.2.1:81"
+	r.call(early, syscall.ECONNREFUSED)
+	stop := r.Redial(t.Context())
+	defer stop()
+	<-r.dialled
+
+	r.cluster.set(late, &Destination{Kind: KindOutside})
+	if err := r.predial(late); !errors.Is(err, syscall.ECONNREFUSED) {
+		t.Fatalf("the connect: %v, want a refusal", err)
+	}
+
+	// The first dial to that address is the predial. Each dial to the other one marks a round.
+	dials := map[string]int{}
+	for dials[late] < 2 {
+		dials[<-r.dialled]++
+		if dials[early] > 20 {
+			t.Fatalf("it dialled %v, want a redial of %s", dials, late)
+		}
+	}
+}
+
 func TestRedialTakesOnlyRecentFailuresThatAreStillAllowed(t *testing.T) {
 	t.Parallel()
 	const to = "192.0.2.1:80"
