@@ -19,10 +19,15 @@ import (
 	"countersign.io/countersign/integration/node"
 )
 
+// hasAlphaCertificates reports whether the tests use Kubernetes 1.34, which has the first version of pod certificates.
+func hasAlphaCertificates() bool {
+	version, _ := exec.Command(cluster.Tool("kubernetes/bin/kubelet"), "--version").Output()
+	return strings.Contains(string(version), "v1.34.")
+}
+
 // withPodCertificates turns on what Kubernetes 1.34 has behind feature gates. 1.37 needs nothing.
 func withPodCertificates(c *node.Config) {
-	version, _ := exec.Command(cluster.Tool("kubernetes/bin/kubelet"), "--version").Output()
-	if strings.Contains(string(version), "v1.34.") {
+	if hasAlphaCertificates() {
 		const gates = "--feature-gates=PodCertificateRequest=true,ClusterTrustBundle=true," +
 			"ClusterTrustBundleProjection=true"
 		c.KubeletFlags = []string{gates}
@@ -40,6 +45,9 @@ func TestFromTheKubelet(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Run("containers", func(t *testing.T) { podContainers(kubeletPlay(ctx, t, s)) })
+	if !hasAlphaCertificates() {
+		t.Run("annotation", func(t *testing.T) { podChoosesItsID(kubeletPlay(ctx, t, s)) })
+	}
 	t.Run("certificates", func(t *testing.T) { podCertificates(kubeletPlay(ctx, t, s)) })
 }
 
@@ -123,6 +131,21 @@ func hasCertificate(r *harness.RunningPod, id string) {
 	if out := r.Exec("/pod", "files", "/run/identity"); !strings.HasPrefix(out, "files "+id+" ") {
 		r.P.T.Errorf("pod %s has %q, want %s", r.Pod.Name, out, id)
 	}
+}
+
+// podChoosesItsID shows that a user annotation selects one of the pod's IDs, and cannot give the pod any other.
+func podChoosesItsID(p *harness.Play) {
+	domain := "spiffe://" + harness.KubeDomain
+	create := "entry create -s k8s:ns:" + p.NS + " -s k8s:pod-name:choosy --id " + domain
+	mustAdmin(p, create+"/first")
+
+	pod := certificatePod(p, "choosy", "keyType: ECDSAP256",
+		"keyType: RSA3072\n              userAnnotations: {countersign.io/spiffe-id: '"+domain+"/second'}")
+	p.Apply(pod)
+	p.Event("choosy", "CertificatePending", "no entry gives the pod the ID")
+
+	mustAdmin(p, create+"/second")
+	hasCertificate(p.Start("choosy", pod), domain+"/second")
 }
 
 func podCertificates(p *harness.Play) {
