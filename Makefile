@@ -165,8 +165,9 @@ slow: ## All that CI leaves out, in shards (root; LIST=1 lists them; SHARD=upgra
 slow-changed:
 	@echo "Shards have replaced make slow-changed. List them with make slow LIST=1, and run one with make slow SHARD=NAME." >&2; exit 2
 
-kubelatest: ## The kube and mesh suites on the newest Kubernetes, which takes 15 minutes to build (root)
+kubelatest: ## The kube and mesh suites, pod certificates and containerd 2 on the newest Kubernetes (root; about an hour)
 	KUBERNETES=latest SUITE='kube mesh' ./integration/run
+	KUBERNETES=latest SLOW=1 SUITE='kube mesh' TEST='TestFromTheKubelet|TestKubeletRenews|TestContainerd2' ./integration/run
 
 alerts: ## Every alert in a real fault, under a real Prometheus (root)
 	SLOW=1 SUITE=faults TEST=TestAlerts ./integration/run

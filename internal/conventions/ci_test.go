@@ -69,6 +69,7 @@ func TestStepsAndShards(t *testing.T) {
 			"isolate make simulate", "isolate make drill DRILL=-seed 32 -parts database",
 		}},
 		"SHARD=upgrade .ci/slow": {want: []string{"upgrade ^(TestA|TestB)"}, unwanted: "TestNew"},
+		"TEST=latest .ci/slow":   {want: []string{"make kubelatest TEST=\n"}, unwanted: "TestNew"},
 		"SHARD=typo .ci/slow":    {fails: true, want: []string{`no shard "typo"`}, unwanted: "download"},
 		"TEST=typo .ci/slow":     {fails: true, want: []string{"No item matches"}, unwanted: "download"},
 		"FAIL=TestB SHARD='upgrade race-other' .ci/slow": {
