@@ -322,6 +322,7 @@ func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {
 // startReports must come before open.
 func (p *proxyFlags) startReports(cmd *cobra.Command) (stop func()) {
 	p.Reports = reporter.New(func() (string, error) { return endpoint(p.endpoint) })
+	p.Reports.ID = p.ID
 	return p.Reports.Start(cmd.Context(), cli.IsTerminal(cmd.ErrOrStderr()))
 }
 

@@ -507,6 +507,27 @@ func TestWhichLostSecretsAreWarnings(t *testing.T) {
 	}
 }
 
+func TestLostSecretNamesTheIDThatMayReadIt(t *testing.T) {
+	for command, lose := range map[string]func(*twoMembers){
+		"countersign secret put shop/key": func(w *twoMembers) {
+			w.secrets["shop/key"].Versions[0].ExpiresAt = w.now()
+		},
+		"countersign secret list shop/": func(w *twoMembers) { clear(w.secrets) },
+	} {
+		w := newTwoMembers(t)
+		w.allowSecret()
+		w.b.reads(otherID, webID)
+		lose(w)
+		w.keep(failingTime, func() { w.b.reads(otherID, webID) })
+
+		found := w.findings(t.Context())
+		if len(found) != 1 || found[0].Where != "workload "+webID || found[0].Command != command ||
+			strings.Contains(found[0].What, otherID) {
+			t.Errorf("found %v, want one finding that names only %s, and suggests %q", found, webID, command)
+		}
+	}
+}
+
 func TestFailuresStayWithinTheReadersScope(t *testing.T) {
 	w := working(t)
 	w.putIntention("allow", func(r *identity.Intention) { r.From, r.To = otherID, otherID })

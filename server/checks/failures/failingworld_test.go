@@ -168,6 +168,13 @@ func (w *twoMembers) Secret(name string) (*secret.Secret, error) {
 	return w.secrets[name], nil
 }
 
+func (w *twoMembers) SecretNames(name, _ string, _ int) ([]string, string, error) {
+	if w.secrets[name] == nil {
+		return nil, "", nil
+	}
+	return []string{name}, "", nil
+}
+
 func (w *twoMembers) hasSecret(ids []string, name string) bool {
 	s := w.secrets[name]
 	return s != nil && !s.Newest().Expired(w.now()) && w.DecideSecret(ids, name, secret.Read).Allowed
@@ -250,19 +257,19 @@ func (m *testMember) asks(uid string, others ...identity.Selector) {
 	m.record(codes.PermissionDenied, e)
 }
 
-// reads is a request of a workload for the secret shop/key.
-func (m *testMember) reads(id string) {
+// reads is a request for the secret shop/key, by a workload with these SPIFFE IDs.
+func (m *testMember) reads(ids ...string) {
 	const name = "shop/key"
-	e := audit.Event{Action: audit.ReadSecret, Outcome: audit.Refused, Subjects: []string{name, id}}
-	switch d := m.world.DecideSecret([]string{id}, name, secret.Read); {
+	e := audit.Event{Action: audit.ReadSecret, Outcome: audit.Refused, Subjects: append([]string{name}, ids...)}
+	switch d := m.world.DecideSecret(ids, name, secret.Read); {
 	case !d.Allowed:
 		e.Reason = identity.RefusedNoPolicy.Error()
 		m.record(codes.PermissionDenied, e)
-	case !m.world.hasSecret([]string{id}, name):
+	case !m.world.hasSecret(ids, name):
 		e.Reason = identity.ErrNotFound.Error()
 		m.record(codes.NotFound, e)
 	default:
-		e.Outcome = audit.OK
+		e.Outcome, e.Subjects = audit.OK, []string{name, d.ID}
 		m.record(codes.OK, e)
 	}
 }

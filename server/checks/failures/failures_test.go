@@ -10,6 +10,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/calls/state"
 	"countersign.io/countersign/server/checks"
 )
@@ -39,6 +40,12 @@ func (w *world) Attest(s attestStream) error               { return w.handle(s.C
 func (w *world) Agent(string) (*identity.Agent, bool)      { return w.stored, w.stored != nil }
 func (w *world) BannedWith(*identity.Agent) (string, bool) { return "", false }
 func (w *world) NodeBanned(_, _ string) bool               { return w.nodeBanned }
+
+func (w *world) SecretNames(_, _ string, _ int) ([]string, string, error) { return nil, "", nil }
+
+func (w *world) DecideSecret([]string, string, secret.Capability) secret.Decision {
+	return secret.Decision{}
+}
 
 func (w *world) KubeCluster(string) (*identity.KubeCluster, bool) {
 	return &identity.KubeCluster{AgentAccounts: []string{"registered/agent"}}, true

@@ -32,14 +32,15 @@ type reader struct {
 	limited bool
 	now     time.Time
 
-	state  Grants
-	denyOf func(recentuse.Use) *identity.Intention
+	state     Grants
+	denyOf    func(recentuse.Use) *identity.Intention
+	hasSecret func(ids []string, name string) bool
 }
 
 // Examine reports the calls, identities and secrets that keep failing anywhere in the cluster. A scoped admin gets
 // those that it could also find in the audit log.
 func (f *Failing) Examine(ctx context.Context, x *checks.Report) {
-	r := reader{now: f.cfg.Now(), state: f.cfg.State, denyOf: f.denyOf}
+	r := reader{now: f.cfg.Now(), state: f.cfg.State, denyOf: f.denyOf, hasSecret: f.cfg.HasSecret}
 	r.scopes, r.limited = scope.From(ctx)
 
 	all, e := f.find(ctx)
@@ -265,11 +266,13 @@ func (r reader) describeIdentity(h *harm) wording {
 
 func (r reader) describeSecret(h *harm) wording {
 	name, ids := h.use.Of, strings.Fields(h.use.By)
-	failure := refusal{topic: topic{h.use.By, name}, ids: ids, missing: h.cause == causeMissing}
+	failure := refusal{
+		topic: topic{h.use.By, name}, ids: ids, missing: h.cause == causeMissing, blocked: !r.hasSecret(ids, name),
+	}
 
-	notice := withoutSecret(failure, !r.limited || r.scopes.HasSecret(name))
+	notice := withoutSecret(r.state, failure, !r.limited || r.scopes.HasSecret(name))
 	out := wording{subject: notice.Subject, command: notice.Command}
-	out.problem = strings.Join(h.ids(), " or ") + " has been unable to read the secret " +
+	out.problem = strings.Join(readersOf(r.state, ids, name), " or ") + " has been unable to read the secret " +
 		quote(name) + " " + r.history(h) + ". The error is " + h.reason
 	out.cause = finding.OriginOf(failure.causeKey())
 	switch {

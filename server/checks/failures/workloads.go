@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/calls/authn/scope"
+	"countersign.io/countersign/server/calls/state"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
@@ -46,7 +47,9 @@ func (t *Tracker) ExamineWorkloads(ctx context.Context, x *checks.Report) {
 	})
 	list(ctx, x, secrets, maxListed, "more request for a secret keeps failing",
 		"more requests for secrets keep failing",
-		func(r refusal) finding.Finding { return withoutSecret(r, !limited || set.HasSecret(r.detail)) })
+		func(r refusal) finding.Finding {
+			return withoutSecret(t.cfg.State, r, !limited || set.HasSecret(r.detail))
+		})
 
 	// The unverified callers of members and of proxies share a limit, so that all notices fit into the report.
 	unverified := slices.DeleteFunc(t.callers.current(now), func(r refusal) bool {
@@ -164,19 +167,35 @@ func namesMachine(s identity.Selector) bool {
 	return ofOneAgent || s.Name() == "k8s:node-name"
 }
 
+// readersOf returns the SPIFFE IDs that name a workload in a finding about a secret. A process may have several IDs,
+// of which only the one that a policy allows has to do with the secret.
+func readersOf(st state.Reader, ids []string, name string) []string {
+	if d := st.DecideSecret(ids, name, secret.Read); d.Allowed {
+		return []string{d.ID}
+	}
+	return ids[:min(len(ids), maxIDs)]
+}
+
 // withoutSecret makes the secret the finding's subject if the admin may see it.
-func withoutSecret(r refusal, seesSecret bool) finding.Finding {
-	name, text := r.detail, "workload "+r.ids[0]
+func withoutSecret(st state.Reader, r refusal, seesSecret bool) finding.Finding {
+	name, readers := r.detail, readersOf(st, r.ids, r.detail)
+	text := "workload " + strings.Join(readers, " or ")
 	valid := secret.CheckName(name) == nil
 	where := place.General(text)
 	if valid && seesSecret {
 		where = checks.PlaceOf(checks.Secret(name)).Called(text)
 	}
 
+	// If a secret exists, and is missing whichever version the workload asks for, then its newest version has expired.
+	stored, _, _ := st.SecretNames(name, "", 1)
+	hasExpired := r.missing && r.blocked && len(stored) > 0
+
 	remedy := "check that a policy allows the ID that the workload has now to read this secret"
 	switch {
 	case !valid: // no policy could help, as with a Vault mount that is not served
 		remedy = "fix the cause of the error"
+	case hasExpired:
+		remedy = "put a new version of the secret"
 	case r.missing && r.blocked:
 		remedy = "a policy allows the workload to read this name. If it is the right name, put the secret. If not, " +
 			"correct it in the workload's settings"
@@ -184,7 +203,7 @@ func withoutSecret(r refusal, seesSecret bool) finding.Finding {
 		remedy = "a policy allows the workload to read this name, so check the name and the version that it asks for"
 	}
 
-	command := auditCommand(r.ids[0])
+	command := auditCommand(readers[0])
 	switch {
 	case !valid || strings.HasPrefix(name, "-") || !seesSecret:
 	case !r.missing:
@@ -192,6 +211,8 @@ func withoutSecret(r refusal, seesSecret bool) finding.Finding {
 		for _, id := range r.ids {
 			command += " --id " + shellword.Quote(id)
 		}
+	case hasExpired:
+		command = "countersign secret put " + shellword.Quote(name)
 	case !secret.Reserved(name):
 		command = "countersign secret list"
 		if prefix, _ := path.Split(name); prefix != "" {

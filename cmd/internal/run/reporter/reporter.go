@@ -6,6 +6,7 @@
 package reporter
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -42,11 +43,15 @@ const (
 type Failure struct {
 	Cause selfreport.Cause
 	Name  string
-	ID    string // the SPIFFE ID that it concerns; if the process lacks that one, its first is used
+	ID    string // the SPIFFE ID that it concerns, or empty; if the process lacks that one, its first is used
 }
 
 // Reporter is safe for concurrent use. Set and Note do nothing on a nil Reporter.
 type Reporter struct {
+	// ID, if it is set before Start, is the SPIFFE ID for the failures that name none. A process may have several IDs,
+	// and an admin knows the workload by the one that its command uses.
+	ID string
+
 	endpoint func() (string, error)
 	name     string
 
@@ -186,7 +191,7 @@ func (r *Reporter) send(req *meshv1.ReportRequest, due map[Failure]state) error 
 		return err
 	}
 	for f, s := range due {
-		id := ids[max(0, slices.Index(ids, f.ID))]
+		id := ids[max(0, slices.Index(ids, cmp.Or(f.ID, r.ID)))]
 		traffic := selfreport.Report{Cause: f.Cause, Name: f.Name, Ended: s.hasEnded}.Traffic(id, time.Now())
 		req.Traffic = append(req.Traffic, api.TrafficToWire(&traffic))
 	}

@@ -75,6 +75,14 @@ func TestLastingFailureIsRepeatedUntilItEnds(t *testing.T) {
 	expect(shop + ": reload /run/shop")
 }
 
+func TestFailureWithoutAnIDHasThatOfTheCommand(t *testing.T) {
+	r, expect := newReporter(t)
+	r.ID = shop
+	r.Set("file", Failure{Cause: selfreport.SecretMissing, Name: "key"})
+	r.Set("folder", Failure{Cause: selfreport.Reload, Name: "/run/web", ID: web})
+	expect(shop+": secret-missing key", web+": reload /run/web")
+}
+
 func TestSuccessBetweenFailedAttemptsIsReported(t *testing.T) {
 	r, expect := newReporter(t)
 	refused := Failure{Cause: selfreport.RouteRefused, Name: "db"}
