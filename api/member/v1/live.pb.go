@@ -26,13 +26,15 @@ const (
 
 // ShareRequest has one field.
 type ShareRequest struct {
-	state         protoimpl.MessageState    `protogen:"open.v1"`
-	Activity      *v1.GetActivityRequest    `protobuf:"bytes,1,opt,name=activity,proto3" json:"activity,omitempty"`
-	Identities    *v1.ListIdentitiesRequest `protobuf:"bytes,2,opt,name=identities,proto3" json:"identities,omitempty"`
-	Holders       *v1.CountHoldersRequest   `protobuf:"bytes,3,opt,name=holders,proto3" json:"holders,omitempty"`
-	Workloads     *v1.ListWorkloadsRequest  `protobuf:"bytes,4,opt,name=workloads,proto3" json:"workloads,omitempty"`
-	Surplus       bool                      `protobuf:"varint,5,opt,name=surplus,proto3" json:"surplus,omitempty"`
-	HoldersOf     string                    `protobuf:"bytes,20,opt,name=holders_of,json=holdersOf,proto3" json:"holders_of,omitempty"` // a SPIFFE ID
+	state      protoimpl.MessageState    `protogen:"open.v1"`
+	Activity   *v1.GetActivityRequest    `protobuf:"bytes,1,opt,name=activity,proto3" json:"activity,omitempty"`
+	Identities *v1.ListIdentitiesRequest `protobuf:"bytes,2,opt,name=identities,proto3" json:"identities,omitempty"`
+	Holders    *v1.CountHoldersRequest   `protobuf:"bytes,3,opt,name=holders,proto3" json:"holders,omitempty"`
+	Workloads  *v1.ListWorkloadsRequest  `protobuf:"bytes,4,opt,name=workloads,proto3" json:"workloads,omitempty"`
+	Surplus    bool                      `protobuf:"varint,5,opt,name=surplus,proto3" json:"surplus,omitempty"`
+	HoldersOf  string                    `protobuf:"bytes,20,opt,name=holders_of,json=holdersOf,proto3" json:"holders_of,omitempty"` // a SPIFFE ID
+	// With identities: the asker wants only the IDs that contain all words of this search, and drops any others.
+	Search        string `protobuf:"bytes,21,opt,name=search,proto3" json:"search,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -105,6 +107,13 @@ func (x *ShareRequest) GetSurplus() bool {
 func (x *ShareRequest) GetHoldersOf() string {
 	if x != nil {
 		return x.HoldersOf
+	}
+	return ""
+}
+
+func (x *ShareRequest) GetSearch() string {
+	if x != nil {
+		return x.Search
 	}
 	return ""
 }
@@ -207,7 +216,7 @@ var File_api_member_v1_live_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_live_proto_rawDesc = "" +
 	"\n" +
-	"\x18api/member/v1/live.proto\x12\x15countersign.member.v1\x1a\x17api/admin/v1/live.proto\"\xe9\x02\n" +
+	"\x18api/member/v1/live.proto\x12\x15countersign.member.v1\x1a\x17api/admin/v1/live.proto\"\x81\x03\n" +
 	"\fShareRequest\x12D\n" +
 	"\bactivity\x18\x01 \x01(\v2(.countersign.admin.v1.GetActivityRequestR\bactivity\x12K\n" +
 	"\n" +
@@ -217,7 +226,8 @@ const file_api_member_v1_live_proto_rawDesc = "" +
 	"\tworkloads\x18\x04 \x01(\v2*.countersign.admin.v1.ListWorkloadsRequestR\tworkloads\x12\x18\n" +
 	"\asurplus\x18\x05 \x01(\bR\asurplus\x12\x1d\n" +
 	"\n" +
-	"holders_of\x18\x14 \x01(\tR\tholdersOf\"\xa6\x03\n" +
+	"holders_of\x18\x14 \x01(\tR\tholdersOf\x12\x16\n" +
+	"\x06search\x18\x15 \x01(\tR\x06search\"\xa6\x03\n" +
 	"\x05Share\x12:\n" +
 	"\bactivity\x18\x01 \x01(\v2\x1e.countersign.admin.v1.ActivityR\bactivity\x12L\n" +
 	"\n" +

@@ -231,6 +231,13 @@ func (s *Service) OwnShare(req *memberv1.ShareRequest, stream grpc.ServerStreami
 	if err := checkShareRequest(req); err != nil {
 		return err
 	}
+	wanted := &query{} // it has no words, so every ID matches
+	if req.Search != "" {
+		var err error
+		if wanted, err = parseQuery(&adminv1.SearchRequest{Text: req.Search}); err != nil {
+			return err
+		}
+	}
 
 	out := &share{}
 	switch {
@@ -247,7 +254,7 @@ func (s *Service) OwnShare(req *memberv1.ShareRequest, stream grpc.ServerStreami
 		}
 		switch {
 		case req.Identities != nil:
-			out.Identities = s.ownIdentities(ctx, req.Identities)
+			out.Identities = s.ownIdentities(ctx, req.Identities, wanted)
 		case req.Workloads != nil:
 			out.Workloads = s.ownWorkloads(ctx, req.Workloads)
 		case req.HoldersOf != "":
@@ -264,14 +271,17 @@ func (s *Service) OwnShare(req *memberv1.ShareRequest, stream grpc.ServerStreami
 	return stream.Send(out)
 }
 
-func (s *Service) ownIdentities(ctx context.Context,
-	req *adminv1.ListIdentitiesRequest) *adminv1.ListIdentitiesResponse {
+func (s *Service) ownIdentities(ctx context.Context, req *adminv1.ListIdentitiesRequest,
+	wanted *query) *adminv1.ListIdentitiesResponse {
 	page := newNamePage(req)
 	for w := range s.cfg.Agents.Workloads("") {
 		if ctx.Err() != nil {
 			break
 		}
 		for _, held := range s.heldIDs(w) {
+			if wanted.without(wanted.all, held.id) != 0 {
+				continue
+			}
 			row := page.row(held.id)
 			row.Workloads++
 			row.ExpiresAt = earlierTimestamp(row.ExpiresAt, api.TimeToWire(held.expires))

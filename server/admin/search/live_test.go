@@ -77,6 +77,30 @@ func TestIdentitiesArePagedByName(t *testing.T) {
 	}
 }
 
+func TestSearchFindsAnIDThatOnlyAWorkloadHas(t *testing.T) {
+	pods := []livesvids.Workload{podOf("1", "zebra", "x"), podOf("2", "zoo-refused")}
+	for i := range maxRows { // these sort first, and must not use up the member's share
+		pods = append(pods, podOf("3", fmt.Sprint("ant-", i), "x"))
+	}
+	w := newLiveWorld(t, pods...)
+
+	for text, want := range map[string]string{"ZEB": td + "/zebra", "zeb ant": "", "zoo": ""} {
+		resp, err := w.Search(t.Context(), &adminv1.SearchRequest{Text: text})
+		if err != nil || len(resp.Gaps) != 1 || !strings.Contains(resp.Gaps[0], "m2") {
+			t.Fatalf("searching for %q gives %v, %v, want only the gap of m2, which is down", text, resp, err)
+		}
+		var found []string
+		for _, g := range resp.Groups {
+			for _, hit := range g.Hits {
+				found = append(found, hit.Name)
+			}
+		}
+		if got := strings.Join(found, " "); got != want {
+			t.Errorf("searching for %q finds %q, want %q", text, got, want)
+		}
+	}
+}
+
 func TestWorkloadsOfAnAgent(t *testing.T) {
 	w := newLiveWorld(t, podOf("1", "b", "x"), podOf("2", "a", "x"), podOf("3", "refused"))
 	resp, err := w.ListWorkloads(t.Context(), &adminv1.ListWorkloadsRequest{Agent: "a", Skip: 1, Limit: 1})

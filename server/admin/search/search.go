@@ -8,9 +8,11 @@ import (
 	"strings"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/calls/authn/scope"
+	"countersign.io/countersign/server/calls/skipmembers"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/mesh/directory"
 )
@@ -23,11 +25,6 @@ func (s *Service) Search(ctx context.Context, req *adminv1.SearchRequest) (*admi
 	if err != nil {
 		return nil, err
 	}
-	clusters, gaps := s.cfg.Inventories(ctx)
-	if err := s.stateScans.take(ctx); err != nil {
-		return nil, err
-	}
-	defer s.stateScans.release()
 	ids, services, agents, entries, secrets := q.group("identity"), q.group("service"), q.group("agent"),
 		q.group("entry"), q.group("secret")
 	if set, limited := scope.From(ctx); limited {
@@ -35,6 +32,18 @@ func (s *Service) Search(ctx context.Context, req *adminv1.SearchRequest) (*admi
 		agents.sees = func(id string) bool { return set.SeesAgent(s.cfg.State.Agent, id) }
 		services.sees = func(name string) bool { return seesService(set, name) }
 	}
+
+	gaps, err := s.searchHeld(ctx, q, ids)
+	if err != nil {
+		return nil, err
+	}
+	clusters, missing := s.cfg.Inventories(ctx)
+	gaps = append(gaps, missing...)
+
+	if err := s.stateScans.take(ctx); err != nil {
+		return nil, err
+	}
+	defer s.stateScans.release()
 	s.searchEntries(q, ids, entries)
 	searchClusters(q, clusters, ids, services)
 	s.searchTyped(strings.TrimSpace(req.Text), ids)
@@ -46,7 +55,7 @@ func (s *Service) Search(ctx context.Context, req *adminv1.SearchRequest) (*admi
 	if gap := s.searchSecrets(q, secrets); gap != "" {
 		gaps = append(gaps, gap)
 	}
-	resp := &adminv1.SearchResponse{Gaps: gaps}
+	resp := &adminv1.SearchResponse{Gaps: gaps, SearchedHeld: true}
 	for _, g := range []*group{ids, services, agents, entries, secrets} {
 		if len(g.Hits) > 0 {
 			resp.Groups = append(resp.Groups, g.SearchResponse_Group)
@@ -62,6 +71,40 @@ func seesService(set scope.Set, name string) bool {
 	return set.HasWorkload([]identity.Selector{
 		identity.Selector("k8s:cluster:" + cluster), identity.Selector("k8s:ns:" + namespace),
 	})
+}
+
+// searchHeld finds the IDs that workloads and ACME clients hold. No record spells out those that a template gives.
+func (s *Service) searchHeld(ctx context.Context, q *query, ids *group) (gaps []string, _ error) {
+	ctx = skipmembers.Ensure(ctx) // so that both questions together wait only once for a member that is down
+	add := func(id, detail string) {
+		if q.without(q.all, id) == 0 {
+			ids.add(id, func() string { return detail })
+		}
+	}
+
+	isCut := false
+	ask := &memberv1.ShareRequest{
+		Identities: &adminv1.ListIdentitiesRequest{Limit: maxRows}, Search: q.text,
+	}
+	gaps, err := s.askShares(ctx, ask, func(p *share) {
+		isCut = isCut || p.Identities.GetNext() != ""
+		for _, row := range p.Identities.GetIdentities() {
+			add(row.Id, "held by a workload")
+		}
+	})
+	if err != nil {
+		return nil, err
+	}
+	if isCut && !ids.More {
+		gaps = append(gaps, "not all SPIFFE IDs that workloads hold were searched. To list them, run: "+
+			"`countersign identity list`")
+	}
+
+	certificates, missing := s.cfg.ACME(ctx)
+	for id := range certificates {
+		add(id, "held by an ACME client")
+	}
+	return append(gaps, missing...), nil
 }
 
 func (s *Service) searchEntries(q *query, ids, entries *group) {
@@ -102,7 +145,7 @@ func searchClusters(q *query, clusters []*directory.Inventory, ids, services *gr
 // give it, and rules and audit records may name it.
 func (s *Service) searchTyped(text string, ids *group) {
 	if id, err := s.parseID(text); err == nil && len(ids.Hits) == 0 {
-		ids.add(id, func() string { return "as typed (no entry or known pod has exactly this ID)" })
+		ids.add(id, func() string { return "as typed (no entry or known workload has exactly this ID)" })
 	}
 }
 
@@ -136,6 +179,7 @@ func agentDetail(a *identity.Agent) string {
 
 // query is a parsed search.
 type query struct {
+	text  string
 	words []string // in lower case
 	all   wordSet
 	limit int
@@ -156,7 +200,7 @@ func parseQuery(req *adminv1.SearchRequest) (*query, error) {
 			identity.ErrInvalid, len(words), maxWords)
 	}
 	limit, err := limitOf(req.Limit, 10, 100)
-	return &query{words: words, all: wordSet(1<<len(words) - 1), limit: limit}, err
+	return &query{text: req.Text, words: words, all: wordSet(1<<len(words) - 1), limit: limit}, err
 }
 
 // without removes the words that the text contains.
