@@ -79,7 +79,8 @@ var parts = map[layer]string{
 	services: "cmd/console mesh/proxy server/member/simulated server/secrets/vaultapi",
 	libraries: ofCommandsToo + " " + storeHelpers + " audit/anchor ca/federation cmd/internal/auditwords " +
 		"config/importer config/spireparent mesh/intention secrets/secret secrets/transit server/calls/authn " +
-		"server/cluster/backup store/seal store/seal/lostkey ca/nameconstraint " + identityParts,
+		"server/cluster/backup store/seal store/seal/lostkey ca/nameconstraint cmd/internal/secretlist " +
+		identityParts,
 	foundation: "agent/hostclock api/pubkeys server/member/firststart",
 }
 

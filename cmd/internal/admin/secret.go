@@ -11,6 +11,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/secretlist"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secrets/secret"
@@ -76,15 +77,13 @@ func (a *admin) secretList() *cobra.Command {
 		Args:    cobra.MaximumNArgs(1), ValidArgsFunction: a.completeSecrets,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.callSecretsMany(cmd, func(ctx context.Context, c adminv1.SecretsClient) error {
-				prefix := strings.Join(args, "")
-				all, err := client.ListSecrets(ctx, a.oneCall, c, prefix)
-				if err == nil && prefix != folderOf(prefix) { // to the API, "shop" is only the secret of that name
-					var below []*adminv1.SecretInfo
-					below, err = client.ListSecrets(ctx, a.oneCall, c, prefix+"/")
-					all = append(all, below...)
-				}
-				if err != nil {
-					return err
+				var all []*adminv1.SecretInfo
+				for _, prefix := range secretlist.Prefixes(strings.Join(args, "")) {
+					found, err := client.ListSecrets(ctx, a.oneCall, c, prefix)
+					if err != nil {
+						return err
+					}
+					all = append(all, found...)
 				}
 				return a.out.Print(cmd.OutOrStdout(), &adminv1.ListSecretsResponse{Secrets: all},
 					func() cli.Table { return secretTable(all...) })

@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/exit"
+	"countersign.io/countersign/cmd/internal/secretlist"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 )
@@ -132,18 +133,15 @@ func (a *admin) policyList() *cobra.Command {
 		Args:    cobra.MaximumNArgs(1), ValidArgsFunction: a.completePrefixes,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.callSecretsMany(cmd, func(ctx context.Context, c adminv1.SecretsClient) error {
-				all := &adminv1.ListSecretPoliciesResponse{}
-				for req := (&adminv1.ListSecretPoliciesRequest{Prefix: strings.Join(args, "")}); ; {
-					res, err := client.Call(ctx, a.oneCall, c.ListSecretPolicies, req)
-					if err != nil {
-						return err
-					}
-					all.Policies, req.PageToken = append(all.Policies, res.Policies...), res.NextPageToken
-					if req.PageToken == "" {
-						return a.out.Print(cmd.OutOrStdout(), all,
-							func() cli.Table { return policyTable(all.Policies...) })
-					}
+				page := func(req *adminv1.ListSecretPoliciesRequest) (*adminv1.ListSecretPoliciesResponse, error) {
+					return client.Call(ctx, a.oneCall, c.ListSecretPolicies, req)
 				}
+				all, err := secretlist.Policies(strings.Join(args, ""), page)
+				if err != nil {
+					return err
+				}
+				return a.out.Print(cmd.OutOrStdout(), &adminv1.ListSecretPoliciesResponse{Policies: all},
+					func() cli.Table { return policyTable(all...) })
 			})
 		},
 	}, behaviour{filters: &filters{byOwner: true}})
