@@ -58,7 +58,13 @@ func loadRecord(ctx context.Context, r request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	p.Events = slices.DeleteFunc(p.Events, func(e *adminv1.Event) bool { return recordID(e) != id })
+	var parts []*adminv1.Event // a long record continues in others
+	for _, row := range joinParts(p.Events) {
+		if slices.ContainsFunc(row.Records, func(e *adminv1.Event) bool { return recordID(e) == id }) {
+			parts = row.Records
+		}
+	}
+	p.Events = parts
 	p.Flags = []string{"--since", at.Format(time.RFC3339Nano), "--until", until.Format(time.RFC3339Nano)}
 	return p, nil
 }
@@ -84,7 +90,8 @@ func (p eventPage) Command() template.HTML { return command("audit query", p.Fla
 func loadAudit(ctx context.Context, r request) (any, error) {
 	req := &adminv1.ListEventsRequest{
 		Outcome: r.field("outcome"), Who: r.field("who"), Subject: r.field("on"),
-		Actions: strings.Fields(strings.ReplaceAll(r.field("action"), ",", " ")),
+		// As for --action, commas separate the actions, and the words between them describe one.
+		Actions: strings.FieldsFunc(r.field("action"), func(c rune) bool { return c == ',' }),
 	}
 	var flags []string
 	for _, bound := range []struct {
@@ -141,10 +148,8 @@ func loadEntryEvents(ctx context.Context, r request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	p, err := r.events(ctx, "entry", &adminv1.ListEventsRequest{
-		Subject: id,
-		Actions: []string{"issue.", "admin.create_entry", "admin.update_entry", "admin.delete_entry"},
-	})
+	p, err := r.events(ctx, "entry",
+		&adminv1.ListEventsRequest{Subject: id, Actions: append([]string{"issue."}, changesOf("entry")...)})
 	if err != nil {
 		return nil, err
 	}

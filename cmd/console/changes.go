@@ -39,6 +39,7 @@ type liveness struct {
 	Live  bool      `json:"live"`
 	Since time.Time `json:"since,omitzero"` // when it broke
 	Why   string    `json:"why,omitempty"`
+	Lost  bool      `json:"lost,omitzero"` // the member is down or frozen, and has not only refused the stream
 }
 
 type tab struct{ end context.CancelCauseFunc }
@@ -97,14 +98,25 @@ func (c *changes) last() uint64 {
 
 // outdates waits for a change that a finished load has not seen.
 func (c *changes) outdates(ctx context.Context, ld *load) {
+	hasChanged := func(k kind) bool {
+		mayBeOwn := ld.rejected && (k == onRefusals || k == onAudit)
+		return c.kinds[k] > ld.seen && !mayBeOwn
+	}
 	c.until(ctx, func() bool {
 		// A denied call is itself a refusal, so following refusals would repeat it forever.
 		if ld.code == codes.PermissionDenied {
 			return false
 		}
 		return c.opened > ld.seen && (len(ld.part.on) > 0 || ld.code != codes.OK) ||
-			slices.ContainsFunc(ld.part.on, func(k kind) bool { return c.kinds[k] > ld.seen })
+			slices.ContainsFunc(ld.part.on, hasChanged)
 	})
+}
+
+// isLost reports whether the member is down or frozen. A call may notice that a moment before the stream does.
+func (c *changes) isLost(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	return c.until(ctx, func() bool { return c.state.Lost })
 }
 
 // join counts a tab until leave is called. It ends the oldest tab if there are too many.
@@ -168,7 +180,7 @@ func (c *changes) follow(ctx context.Context) {
 			if c.state.Since.IsZero() {
 				c.state.Since = time.Now()
 			}
-			c.state.Live, c.state.Why = false, explain(err).Title
+			c.state.Live, c.state.Why, c.state.Lost = false, explain(err).Title, isUnanswered(codeOf(err))
 		})
 		pause = min(2*pause, maxPause)
 		if code := codeOf(err); code == codes.Unimplemented || code == codes.PermissionDenied {

@@ -15,6 +15,12 @@ type eventRow struct {
 	Records        []*adminv1.Event // all of them, newest first
 }
 
+// Differences says what a change did to its record, as "countersign audit query --changes" does.
+func (r *eventRow) Differences() []string {
+	isAttempt := func(e *adminv1.Event) bool { return e.Outcome != r.Outcome }
+	return auditwords.DifferencesOf(slices.DeleteFunc(slices.Clone(r.Records), isAttempt))
+}
+
 // eventRows takes records that are sorted newest first. Every record ends up in exactly one row.
 func eventRows(events []*adminv1.Event) (rows []*eventRow) {
 	for _, row := range joinParts(events) {

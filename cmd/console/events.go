@@ -90,7 +90,9 @@ func (c *Console) followPart(ctx context.Context, s source, send func(event)) {
 		case <-ctx.Done():
 			return
 		}
-		if ld.html != sent {
+		// While the member is lost, the page says so once, and its parts keep their last answers.
+		keepsAnswer := sent != "" && isUnanswered(ld.code) && c.changes.isLost(ctx)
+		if ld.html != sent && !keepsAnswer {
 			sent = ld.html
 			send(event{"part", map[string]any{"id": s.part.name, "html": sent}})
 		}

@@ -60,7 +60,8 @@ func loadEntry(ctx context.Context, r request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return adminv1.NewAdminClient(r.conn).GetEntry(ctx, &adminv1.NameRequest{Name: id})
+	entry, err := adminv1.NewAdminClient(r.conn).GetEntry(ctx, &adminv1.NameRequest{Name: id})
+	return entry, r.whyGone(ctx, "entry", id, err)
 }
 
 func loadAgents(ctx context.Context, r request) (any, error) {

@@ -6,8 +6,6 @@ import (
 	"strings"
 	"testing"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -75,6 +73,10 @@ func meshOf(n int) scriptedAPI {
 			res.Traffic = append(res.Traffic,
 				&meshv1.Traffic{Kind: "connection", Peer: "shop/cron", To: serviceID(n), Port: 80, Count: 1},
 				&meshv1.Traffic{Kind: "connection", From: serviceID(0), To: serviceID(n), Count: 1, Denied: true})
+		case *adminv1.SearchResponse:
+			res.Groups = []*adminv1.SearchResponse_Group{
+				{Kind: "service", Hits: []*adminv1.SearchResponse_Hit{{Name: "main/shop/db"}}},
+			}
 		case *adminv1.ListMeshResponse:
 			res.Namespace = &adminv1.MeshNamespace{
 				Services: []*adminv1.MeshService{{Name: "db", Workloads: []string{"pg"}}},
@@ -168,7 +170,7 @@ func TestFocusTakesTheEndOfAnID(t *testing.T) {
 	api := func(_ string, _, res proto.Message) error {
 		switch res := res.(type) {
 		case *adminv1.ListMeshResponse:
-			return status.Error(codes.NotFound, "there is no such Kubernetes cluster")
+			t.Error("the page asks for a Kubernetes cluster that does not exist, which the audit log records")
 		case *adminv1.ListTrafficResponse:
 			res.Traffic = []*meshv1.Traffic{{Kind: "connection", From: serviceID(1), To: "spiffe://a.test/shop/api"}}
 		}
@@ -180,6 +182,58 @@ func TestFocusTakesTheEndOfAnID(t *testing.T) {
 		got := pageViewer(t)(api, link("services", "name", name)).text()
 		if strings.Contains(got, "a.test/s0001") != want {
 			t.Errorf("focused on %s the page says %s, want the call: %t", name, got, want)
+		}
+	}
+}
+
+func TestShortNameFindsThePatternThatCoversIt(t *testing.T) {
+	api := func(_ string, req, res proto.Message) error {
+		switch res := res.(type) {
+		case *adminv1.SearchResponse:
+			for _, id := range []string{"spiffe://a.test/shop/report", "spiffe://a.test/bank/teller"} {
+				if strings.Contains(id, req.(*adminv1.SearchRequest).Text) {
+					hits := []*adminv1.SearchResponse_Hit{{Name: id}}
+					res.Groups = append(res.Groups, &adminv1.SearchResponse_Group{Kind: "identity", Hits: hits})
+				}
+			}
+		case *adminv1.ListIntentionsResponse:
+			res.Intentions = []*meshv1.Intention{{Action: "allow", From: "spiffe://a.test/shop/*", To: serviceID(1)}}
+		}
+		return nil
+	}
+	const allowed, denied, unknown = "a.test/s0001", "so proxies deny the calls", "No known identity has this name"
+	for name, want := range map[string]string{
+		"report": allowed, "a.test/shop/new": allowed, "teller": denied, "a.test/bank/new": denied,
+		"repo": unknown, "new": unknown,
+	} {
+		got := pageViewer(t)(api, link("services", "name", name, "show", "rules")).text()
+		if !strings.Contains(got, want) {
+			t.Errorf("focused on %s the page says %s, want %q", name, got, want)
+		}
+	}
+}
+
+func TestFilterOfSecretsTakesANameAndItsDirectory(t *testing.T) {
+	api := func(_ string, req, res proto.Message) error {
+		if res, ok := res.(*adminv1.ListSecretsResponse); ok {
+			switch req := req.(*adminv1.ListSecretsRequest); {
+			case req.Prefix == "shop":
+				res.Secrets = []*adminv1.SecretInfo{{Name: "shop"}}
+			case req.PageToken == "":
+				res.Secrets, res.NextPageToken = []*adminv1.SecretInfo{{Name: req.Prefix + "a"}}, "more"
+			default:
+				res.Secrets = []*adminv1.SecretInfo{{Name: req.Prefix + "b"}}
+			}
+		}
+		return nil
+	}
+	for filter, want := range map[string]string{"shop": "shop shop/a shop/b", "shop/": "shop/a shop/b"} {
+		var names []string
+		for _, row := range followPages(t, api, link("secrets", "path", filter), pageRows) {
+			names = append(names, strings.Fields(row)[0])
+		}
+		if got := strings.Join(names, " "); got != want {
+			t.Errorf("the filter %s lists %q, want %q", filter, got, want)
 		}
 	}
 }

@@ -107,6 +107,68 @@ func TestDeniedPartDoesNotFeedItself(t *testing.T) {
 	})
 }
 
+func TestRejectedCallIsRepeatedOnlyAfterAChange(t *testing.T) {
+	for _, c := range []struct {
+		page, method string
+		code         codes.Code
+	}{
+		{"identity?id=x", "DescribeIdentity", codes.InvalidArgument},
+		{"secret?name=shop/gone", "ShowSecret", codes.NotFound}, // the part does without this call
+	} {
+		withRig(t, func(r *rig) {
+			r.member.set(c.method, status.Error(c.code, "rejected"))
+			r.enter()
+			r.tab(c.page)
+			time.Sleep(maxPause)
+			before := r.member.count(c.method)
+
+			r.member.changes <- changed(onRefusals)
+			time.Sleep(3 * timeStep)
+			if n := r.member.count(c.method) - before; n != 0 {
+				t.Errorf("%s has repeated its rejected call %d times, want never", c.page, n)
+			}
+			r.member.changes <- changed(onSecrets)
+			if n := r.member.count(c.method) - before; n != 1 {
+				t.Errorf("%s has made %d calls after a change, want 1", c.page, n)
+			}
+		})
+	}
+}
+
+func TestPartsKeepTheirAnswersWhileTheMemberIsLost(t *testing.T) {
+	withRig(t, func(r *rig) {
+		r.enter()
+		tab := r.tab("overview")
+		time.Sleep(10 * time.Second)
+		down := status.Error(codes.Unavailable, "down")
+		r.member.set("ClusterStatus", down)
+		r.member.changes <- changed(onMembers)
+		time.Sleep(maxPause)
+		tab.expect("The member cannot answer") // its stream works, so nothing else would say that
+
+		r.member.set("Status", down)
+		r.member.set("WatchChanges", down)
+		r.member.changes <- down
+		time.Sleep(2 * timeStep)
+		if got := tab.expect(`"lost":true`); strings.Contains(got, "failure") {
+			t.Errorf("a part has lost its last answer:\n%s", got)
+		}
+	})
+}
+
+func TestSearchSaysWhatAnOlderMemberLeavesOut(t *testing.T) {
+	for _, isCurrent := range []bool{false, true} {
+		withRig(t, func(r *rig) {
+			r.member.set("Search", &adminv1.SearchResponse{SearchedHeld: isCurrent})
+			r.enter()
+			got := r.expect(200, "Nothing matches", r.base+"search?q=web")
+			if strings.Contains(got, "does not search") == isCurrent {
+				t.Errorf("the member has searched the held IDs: %t, but the page says %s", isCurrent, got)
+			}
+		})
+	}
+}
+
 func TestBrokenStreamIsSaid(t *testing.T) {
 	withRig(t, func(r *rig) {
 		r.enter()

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -52,6 +53,23 @@ type load struct {
 	data  any
 	code  codes.Code
 	html  template.HTML
+	// rejected says that a call named something invalid or missing, even if the part could do without it. The audit
+	// log records each such call as a refused admin command, so only a change of the cluster's records repeats it.
+	rejected bool
+}
+
+// loadConn makes the calls of one load, one at a time.
+type loadConn struct {
+	grpc.ClientConnInterface
+	ld *load
+}
+
+func (c loadConn) Invoke(ctx context.Context, method string, req, res any, opts ...grpc.CallOption) error {
+	err := c.ClientConnInterface.Invoke(ctx, method, req, res, opts...)
+	if code := codeOf(err); code == codes.NotFound || code == codes.InvalidArgument {
+		c.ld.rejected = true
+	}
+	return err
 }
 
 func (ld *load) finished() bool { return retry.Closed(ld.done) }
@@ -60,7 +78,7 @@ func (ld *load) finished() bool { return retry.Closed(ld.done) }
 func (ld *load) life() time.Duration {
 	switch ld.code {
 	case codes.OK, codes.NotFound, codes.InvalidArgument:
-		if !slices.Contains(ld.part.on, onTime) {
+		if ld.rejected || !slices.Contains(ld.part.on, onTime) {
 			return 0
 		}
 		return timeStep
@@ -162,7 +180,7 @@ func (l *loader) read(ctx context.Context, ld *load) {
 		}
 		l.finish(ld, err)
 	}()
-	ld.data, err = ld.part.load(ctx, request{conn: l.c.cfg.Conn, check: l.c.cfg.Check, query: ld.query})
+	ld.data, err = ld.part.load(ctx, request{conn: loadConn{l.c.cfg.Conn, ld}, check: l.c.cfg.Check, query: ld.query})
 	if codeOf(err) == codes.DeadlineExceeded {
 		l.c.changes.doubt()
 	}

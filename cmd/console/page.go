@@ -89,14 +89,24 @@ var navigation = []navItem{
 }
 
 // A failure is what the template "failure" shows in place of a part.
-type failure struct{ Title, Detail, Todo string }
+// A part that knows more than the error's code tells wraps one in its error.
+type failure struct {
+	Title, Detail, Todo string
+	// Folded hides the detail until it is asked for, because it may be only gRPC's account of a broken connection.
+	Folded bool
+}
+
+func (f *failure) Error() string { return f.Title }
 
 // explain puts an error into words. A part that can do without one of its calls passes the result to "failure" itself.
 func explain(err error) *failure {
 	if err == nil {
 		return nil
 	}
-	f := &failure{Detail: status.Convert(err).Message()}
+	if f, ok := errors.AsType[*failure](err); ok {
+		return f
+	}
+	f := &failure{Detail: status.Convert(err).Message(), Folded: isUnanswered(codeOf(err))}
 	switch codeOf(err) {
 	case codes.PermissionDenied:
 		f.Title, f.Todo = "Your role does not allow this", "Ask a security admin for the role."
@@ -109,10 +119,9 @@ func explain(err error) *failure {
 		f.Title, f.Todo = "The member's version is too old for this section",
 			"Upgrade the member, or connect to a newer one with --member."
 	case codes.Unavailable:
-		f.Title, f.Todo = "The member cannot answer", "The console keeps trying. If the cluster has no leader, "+
-			"restart the console with --stale."
+		f.Title, f.Todo = "The member cannot answer", "Check that it is running, and that its cluster has a leader."
 	case codes.DeadlineExceeded:
-		f.Title, f.Todo = "The member did not answer in time", "Reload the page, or allow more time with --timeout."
+		f.Title, f.Todo = "The member did not answer in time", "Check that it is running, and is not overloaded."
 	case codes.ResourceExhausted:
 		f.Title, f.Todo = "The member is rate limiting your requests", "Reload the page in a moment."
 	case codes.NotFound:
@@ -123,6 +132,10 @@ func explain(err error) *failure {
 		f.Title, f.Todo = "This section could not be loaded", "Reload the page."
 	}
 	return f
+}
+
+func isUnanswered(code codes.Code) bool {
+	return code == codes.Unavailable || code == codes.DeadlineExceeded
 }
 
 // codeOf classifies a member's error, and one that arose here before a call.

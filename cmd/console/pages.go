@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/api/words"
+	"countersign.io/countersign/cmd/internal/auditwords"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/duration"
 )
@@ -111,6 +112,7 @@ func pageFuncs() template.FuncMap {
 		"ruleName": ruleName, "agentName": agentName, "subjectLink": subjectLink,
 		"recordLink": recordLink, "policyLink": policyLink,
 		"sentence": sentence, "changedRule": changedRule, "eventRows": eventRows, "reason": reason,
+		"isVersion":      auditwords.IsVersion,
 		"isDefaultEntry": func(id string) bool { return (&identity.Entry{ID: id}).IsDefault() },
 		"nameLink":       nameLink, "commandOn": commandOn, "list": func(s ...string) []string { return s },
 	}

@@ -223,7 +223,7 @@ func TestPagesMakeFewCallsThatOnlyRead(t *testing.T) {
 	allowed := strings.Fields(`DescribeIdentity ListEvents ListEntries GetEntry ListAgents GetAgent ListFederations
 		ListIntentions GetIntention IntentionStatus ExplainIntention ListTraffic ListMesh ListACMEAccounts
 		ListSecrets ShowSecret ListSecretPolicies CheckSecretAccess ListSecretUses
-		CountHolders ListWorkloads ExplainEntries ListRevocations ListScopes ListRoleBindings Examine`)
+		CountHolders ListWorkloads ExplainEntries ListRevocations ListScopes ListRoleBindings Examine Search`)
 	view, used := pageViewer(t), map[string]bool{}
 	for _, address := range pagesAbout("a/b/c") {
 		calls := 0
@@ -235,9 +235,12 @@ func TestPagesMakeFewCallsThatOnlyRead(t *testing.T) {
 			for range 3 { // rows
 				fillAll(res.ProtoReflect(), "a/b/c", false, map[protoreflect.Name]string{"next_page_token": ""})
 			}
+			if found, ok := res.(*adminv1.SearchResponse); ok {
+				found.Groups[0].Kind = "service"
+			}
 			return nil
 		}, address)
-		if calls > 4 {
+		if calls > 5 {
 			t.Errorf("%s makes %d calls", address, calls)
 		}
 	}

@@ -100,7 +100,8 @@ func loadRule(ctx context.Context, r request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return adminv1.NewIntentionsClient(r.conn).GetIntention(ctx, &adminv1.IntentionRequest{Id: id})
+	rule, err := adminv1.NewIntentionsClient(r.conn).GetIntention(ctx, &adminv1.IntentionRequest{Id: id})
+	return rule, r.whyGone(ctx, "intention", id, err)
 }
 
 func loadRuleDelivery(ctx context.Context, r request) (any, error) {

@@ -10,29 +10,39 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/secretlist"
 )
 
 // No call in this file returns a secret's value.
 
 func loadSecrets(ctx context.Context, r request) (any, error) {
-	req := &adminv1.ListSecretsRequest{Prefix: r.field("path"), PageSize: pageRows, PageToken: r.field("after")}
-	res, err := adminv1.NewSecretsClient(r.conn).ListSecrets(ctx, req)
-	return listing[*adminv1.SecretInfo]{
-		Rows: res.GetSecrets(), Pager: r.pager("secrets", "after", res.GetNextPageToken()), Filtered: req.Prefix != "",
-	}, err
+	filter := r.field("path")
+	prefixes := secretlist.Prefixes(filter)
+	if r.field("after") != "" { // the first page had the secret with exactly that name
+		prefixes = prefixes[len(prefixes)-1:]
+	}
+
+	out := listing[*adminv1.SecretInfo]{Filtered: filter != ""}
+	for _, prefix := range prefixes {
+		res, err := adminv1.NewSecretsClient(r.conn).ListSecrets(ctx,
+			&adminv1.ListSecretsRequest{Prefix: prefix, PageSize: pageRows, PageToken: r.field("after")})
+		if err != nil {
+			return nil, err
+		}
+		out.Rows, out.Pager = append(out.Rows, res.Secrets...), r.pager("secrets", "after", res.NextPageToken)
+	}
+	return out, nil
 }
 
-// loadPolicies pages within the member's pages, whose size cannot be chosen.
 func loadPolicies(ctx context.Context, r request) (any, error) {
-	req := &adminv1.ListSecretPoliciesRequest{Prefix: r.field("path"), PageToken: r.field("policies")}
-	res, err := adminv1.NewSecretsClient(r.conn).ListSecretPolicies(ctx, req)
-	rows, skip := window(res.GetPolicies(), r.field("skip"), pageRows)
-	token := req.PageToken
-	if skip == "" {
-		token = res.GetNextPageToken()
+	filter := r.field("path")
+	page := func(req *adminv1.ListSecretPoliciesRequest) (*adminv1.ListSecretPoliciesResponse, error) {
+		return adminv1.NewSecretsClient(r.conn).ListSecretPolicies(ctx, req)
 	}
+	all, err := secretlist.Policies(filter, page)
+	rows, next := window(all, r.field("skip"), pageRows)
 	return listing[*adminv1.SecretPolicy]{
-		Rows: rows, Pager: r.pager("secrets", "policies", token, "skip", skip), Filtered: req.Prefix != "",
+		Rows: slices.Clone(rows), Pager: r.pager("secrets", "skip", next), Filtered: filter != "",
 	}, err
 }
 

@@ -45,21 +45,21 @@ func (c *Console) serve(w http.ResponseWriter, r *http.Request) {
 	first, rest, _ := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
 	switch {
 	case r.Host != c.host: // a site whose name now resolves to this machine
-		c.refuse(w, http.StatusMisdirectedRequest,
-			&failure{"Wrong address", "The console answers only as " + c.host + ".", "Use the link as it was printed."})
+		c.refuse(w, http.StatusMisdirectedRequest, &failure{Title: "Wrong address",
+			Detail: "The console answers only as " + c.host + ".", Todo: "Use the link as it was printed."})
 	case r.Method != http.MethodGet || r.ContentLength != 0:
 		w.Header().Set("Allow", http.MethodGet)
 		c.refuse(w, http.StatusMethodNotAllowed, &failure{Title: "The console is read-only"})
 	case strings.HasPrefix(r.URL.Path, enterPath):
 		c.serveLink(w, r, rest)
 	case c.foreign(r):
-		c.refuse(w, http.StatusForbidden, &failure{"Another site sent this request",
-			"The console answers only its own pages.", "Enter the address in the address bar."})
+		c.refuse(w, http.StatusForbidden, &failure{Title: "Another site sent this request",
+			Detail: "The console answers only its own pages.", Todo: "Enter the address in the address bar."})
 	case first == "static":
 		serveAsset(w, r, rest)
 	case !c.session.admits(first, r):
-		c.refuse(w, http.StatusForbidden,
-			&failure{"No session", "This browser has not opened the link, or the session has ended.", newLink})
+		c.refuse(w, http.StatusForbidden, &failure{Title: "No session",
+			Detail: "This browser has not opened the link, or the session has ended.", Todo: newLink})
 	default:
 		c.serveSession(w, r, rest)
 	}

@@ -10,8 +10,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+	"unicode"
 
-	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"countersign.io/countersign/api"
@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/cmd/console/graph"
 	"countersign.io/countersign/cmd/internal/auditwords"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/typed"
 )
 
 const (
@@ -28,6 +29,7 @@ const (
 	maxArrows    = 100_000 // that are added up
 	maxRulePages = 20      // of 1,000 rules
 	arrowDetails = 5       // ports, paths and rules that one arrow lists
+	focusHits    = 100     // of each kind, which is the most that a search returns
 	allPorts     = "all"
 )
 
@@ -64,6 +66,7 @@ type box struct {
 
 type serviceGraph struct {
 	Name          string // in focus
+	Resolved      bool   // the SPIFFE IDs that Name stands for are known
 	OfRules       bool
 	Since         time.Duration
 	Total         int
@@ -127,19 +130,49 @@ func loadServices(ctx context.Context, r request) (_ any, err error) {
 	return g, nil
 }
 
-// findFocus turns CLUSTER/NAMESPACE/NAME, as the search names a Service, into the names that its traffic has. A short
-// SPIFFE ID can have the same form, so it is no error if there is no such cluster.
+// findFocus turns a short name into the whole names that it stands for, which "countersign search" knows. Nothing else
+// could tell that the pattern spiffe://example.org/shop/* covers the name report.
 func (g *serviceGraph) findFocus(ctx context.Context, r request) error {
 	if g.Name == "" {
 		return nil
 	}
 	g.focus = []string{g.Name}
-	if p, err := identity.ParsePattern(g.Name); err == nil {
-		g.focus[0] = string(p)
+	if p, err := identity.ParsePattern(typed.ID(g.Name)); err == nil {
+		g.focus, g.Resolved = append(g.focus, string(p)), true
+	}
+	isSearchable := len(g.Name) <= maxSearchBytes && !strings.ContainsFunc(g.Name, unicode.IsSpace)
+	if !isSearchable || withoutScheme(g.Name) != g.Name {
 		return nil
 	}
+
+	res, err := adminv1.NewInsightClient(r.conn).Search(ctx, &adminv1.SearchRequest{Text: g.Name, Limit: focusHits})
+	if err != nil {
+		return err
+	}
+	for _, group := range res.Groups {
+		if group.Kind == "identity" && group.More {
+			g.Gaps = append(g.Gaps, "Many identities contain this name, so some arrows may be missing. Type more of "+
+				"the SPIFFE ID.")
+		}
+		for _, hit := range group.Hits {
+			switch {
+			case group.Kind == "identity" && strings.HasSuffix(hit.Name, "/"+strings.TrimPrefix(g.Name, "/")):
+				g.focus, g.Resolved = append(g.focus, hit.Name), true
+			case group.Kind == "service" && hit.Name == g.Name:
+				err = g.focusOnService(ctx, r)
+			}
+		}
+	}
+	if !g.Resolved {
+		g.Gaps = append(g.Gaps, res.Gaps...)
+	}
+	return err
+}
+
+// focusOnService turns CLUSTER/NAMESPACE/NAME, as the search names a Service, into the names that its traffic has.
+func (g *serviceGraph) focusOnService(ctx context.Context, r request) error {
 	at := strings.Split(g.Name, "/")
-	if len(at) != 3 || slices.Contains(at, "") {
+	if len(at) != 3 {
 		return nil
 	}
 	g.focus = append(g.focus, at[2]+"."+at[1]+words.Outside)
@@ -156,13 +189,10 @@ func (g *serviceGraph) findFocus(ctx context.Context, r request) error {
 			for _, w := range res.Namespace.Workloads {
 				if slices.Contains(s.Workloads, w.Name) {
 					plain, _ := words.TrafficEnds(&identity.Flow{Peer: at[1] + "/" + w.Name})
-					g.focus = append(append(g.focus, w.Ids...), plain)
+					g.focus, g.Resolved = append(append(g.focus, w.Ids...), plain), true
 				}
 			}
 		}
-	}
-	if code := codeOf(err); code == codes.NotFound || code == codes.InvalidArgument {
-		return nil
 	}
 	return endOfStream(err)
 }

@@ -52,12 +52,15 @@ func (s *session) enter(link string) (*http.Cookie, *failure) {
 	defer s.mu.Unlock()
 	switch {
 	case !same(link, s.link):
-		return nil, &failure{"This link is not valid", "It is incomplete, or belongs to an earlier console.", newLink}
+		return nil, &failure{Title: "This link is not valid", Todo: newLink,
+			Detail: "It is incomplete, or belongs to an earlier console."}
 	case s.entered:
-		return nil, &failure{"This link has been used", "The link works only once. To get a second tab, open any " +
-			"link from the first tab. If you did not use the link yourself, stop the console now.", newLink}
+		return nil, &failure{Title: "This link has been used", Todo: newLink,
+			Detail: "The link works only once. To get a second tab, open any link from the first tab. If you did " +
+				"not use the link yourself, stop the console now."}
 	case wallClock().Sub(s.made) >= LinkLife:
-		return nil, &failure{"This link has expired", "It was valid for " + roughDuration(LinkLife) + ".", newLink}
+		return nil, &failure{Title: "This link has expired", Todo: newLink,
+			Detail: "It was valid for " + roughDuration(LinkLife) + "."}
 	}
 	s.entered, s.active = true, wallClock()
 	return &http.Cookie{

@@ -13,10 +13,10 @@
     if (status.textContent !== text) status.textContent = text; // a screen reader announces every write
   }
 
-  function notLive(why, since) {
+  function notLive(why, since, lost) {
     if (live) current = since ?? new Date();
     live = false;
-    say("off", `Not live since ${current.toLocaleTimeString()}. ${why}.`);
+    say(lost ? "off lost" : "off", `Not live since ${current.toLocaleTimeString()}. ${why}.`);
   }
 
   function morph({ id, html }) {
@@ -48,7 +48,7 @@
         live = true;
         say("on", "Live");
       } else if (state.why) {
-        notLive(state.why, new Date(state.since));
+        notLive(state.why, new Date(state.since), state.lost);
       }
     });
     on("paused", () => disconnect("Other tabs are live: click here to resume"));
