@@ -36,12 +36,18 @@ func TestConsoleInBrowser(t *testing.T) {
 	input := map[string]any{
 		"link": w.console("--socket", w.Members[0].Socket), "hostile": hostileName,
 		"web": w.IDOf("web"), "api": w.IDOf("api"), "entry": w.entry, "rule": w.allow, "down": w.Members[2].Name,
+		"expired": w.expired.ID, "expiry": w.expired.ExpiresAt.UTC().Format(time.RFC3339),
 	}
 	oldLink, made := w.console("--socket", w.Members[0].Socket), time.Now()
 	var reader string
 	w.browse("tour", input, map[string]func() string{
 		"refuse a hostile name": func() string {
 			return w.Countersign(nil, "entry", "show", hostileName, "--socket", w.Members[1].Socket).Errs
+		},
+		"edit the entry and the intention": func() string {
+			w.MustAdmin("entry", "update", w.entry, "--x509-ttl", "30m")
+			w.MustAdmin("intention", "update", w.allow, "--note", "edited")
+			return w.MustAdmin("audit", "query", "--changes", "--action", "update entry")
 		},
 		"refuse at another member": func() string { w.refuseAt(w.Members[1], "latecomer"); return "" },
 		"count the console's reads": func() string {
@@ -67,6 +73,10 @@ type consoleWorld struct {
 	*harness.AccessWorld
 	entry, allow string // IDs
 	otherNode    *cluster.Client
+	expired      struct {
+		ID        string
+		ExpiresAt time.Time `json:"expires_at"`
+	}
 }
 
 // newEmptyConsoleWorld has members and one agent.
@@ -81,6 +91,9 @@ func newEmptyConsoleWorld(t *testing.T, members int, edits ...func(*cluster.Clus
 
 func newConsoleWorld(t *testing.T) *consoleWorld {
 	w := newEmptyConsoleWorld(t, 3)
+	// This entry comes first, so that no step has to wait long for the members to remove it.
+	harness.ParseJSON(t, w.MustAdmin("entry", "create", "-o", "json", "--expires-in", "30s", "--id", w.IDOf("trial"),
+		"-s", "k8s:cluster:test", "-s", "k8s:ns:trial"), &w.expired)
 	public := harness.FreeAddress(t)
 	partner := harness.NewWorldOf(t, harness.Bin, 1, fmt.Sprintf("public: {listen: %q, url: %q}\noidc: {off: true}\n",
 		public, "https://"+public), func(c *cluster.Cluster) { c.TrustDomain = "partner.test" })

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -15,14 +16,20 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 )
 
 // Each test in this file runs one scenario of testdata/console/console.js.
 
-// TestConsoleOfAShop follows a shop from health to denied calls. UPDATE=1 rewrites the picture of the README. SLOW=1
-// also stops the API's proxy, and waits until the check reports the calls that fail.
+// TestConsoleOfAShop follows a shop from health to denied calls, an expired secret and a rotation. UPDATE=1 rewrites
+// the picture of the README. SLOW=1 also stops the API's proxy, and waits until the check reports the calls that fail.
 func TestConsoleOfAShop(t *testing.T) {
 	w := newEmptyConsoleWorld(t, 1)
 	program := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
@@ -63,6 +70,7 @@ func TestConsoleOfAShop(t *testing.T) {
 	ctx, cancel := context.WithCancel(w.Ctx)
 	defer cancel()
 	input := map[string]any{"link": w.console("--socket", w.Members[0].Socket), "api": w.IDOf("api")}
+	input["report"] = w.IDOf("report")
 	w.browse("shop", input, map[string]func() string{
 		"make 206 denied calls": func() string {
 			for range 206 {
@@ -72,6 +80,17 @@ func TestConsoleOfAShop(t *testing.T) {
 			w.MustStartProxy(destinations[1])
 			return ""
 		},
+		"start the report": w.startReport,
+		"let its secret expire": func() string {
+			w.putReadableSecret("shop/key", w.IDOf("report"), "--ttl", "2s")
+			return ""
+		},
+		"report a plaintext call": w.reportPlaintext,
+		"rotate the JWT key": func() string {
+			w.MustAdmin("jwt", "mint", "--id", w.IDOf("api"), "--audience", "shop") // the rotation waits for its expiry
+			return w.MustAdmin("bundle", "rotate", "--kind", "jwt")
+		},
+		"roll the JWT key back": func() string { return w.MustAdmin("bundle", "rollback", "--kind", "jwt") },
 		"stop the API's proxy, and keep calling": func() string {
 			destinations[1].Stop()
 			calling.Go(func() {
@@ -84,6 +103,55 @@ func TestConsoleOfAShop(t *testing.T) {
 	})
 }
 
+// startReport runs a program that needs a secret. As in the tutorial, its process first gets an ID from a template,
+// which is returned. Only a pattern allows it to call anything.
+func (w *consoleWorld) startReport() string {
+	program := filepath.Join(w.Dir, "report-agent")
+	content, err := os.ReadFile(filepath.Join(harness.Bin, "countersign-agent"))
+	w.Must(err)
+	w.Must(os.WriteFile(program, content, 0o700))
+
+	domain := "spiffe://" + w.TrustDomain
+	for _, id := range []string{domain + "/login/{unix:uid}", w.IDOf("report")} {
+		w.CreateEntry(append(w.OnlyAgent(), "-s", "unix:path:"+program, "--id", id)...)
+	}
+	w.MustAdmin("intention", "create", "--allow", "--from", domain+"/ns/shop/*", "--to", w.IDOf("archive"))
+	w.putReadableSecret("shop/key", w.IDOf("report"))
+
+	started := filepath.Join(w.T.TempDir(), "started")
+	w.Launch("report", []string{"SPIFFE_ENDPOINT_SOCKET=" + w.Node.Endpoint()}, program, "exec",
+		"--id", w.IDOf("report"), "--secret-file", "shop/key=KEY_FILE",
+		"--", "sh", "-c", `touch "$0" && exec sleep 3600`, started)
+	w.Eventually("the report has started", func() error {
+		_, err := os.Stat(started)
+		return err
+	})
+	return fmt.Sprint(domain, "/login/", os.Getuid())
+}
+
+// reportPlaintext tells the agent what the proxy of a permissive pod would. Only the mesh on Kubernetes has such
+// proxies, and the suite mesh tests their reports.
+func (w *consoleWorld) reportPlaintext() string {
+	self, err := os.Executable()
+	w.Must(err)
+	w.CreateEntry(append(w.OnlyAgent(), "-s", "unix:path:"+self, "--id", w.IDOf("stock"))...)
+	conn, err := grpc.NewClient(w.Node.Endpoint(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	w.Must(err)
+	defer conn.Close()
+
+	now := timestamppb.Now()
+	report := &meshv1.ReportRequest{Reporter: "test", Sequence: 1, Last: true, Traffic: []*meshv1.Traffic{
+		{Kind: "connection", Peer: "shop/cron", To: w.IDOf("stock"), Port: 8080, Count: 3, First: now, Last: now},
+	}}
+	ctx := metadata.AppendToOutgoingContext(w.Ctx, "workload.spiffe.io", "true")
+	w.Eventually("the agent takes the report", func() error {
+		_, err := meshv1.NewMeshClient(conn).Report(ctx, report)
+		return err
+	})
+	w.OnRecord("ok", "shop/cron")
+	return ""
+}
+
 func TestConsoleWithALostLeader(t *testing.T) {
 	harness.Slow(t)
 	w := newEmptyConsoleWorld(t, 3)
@@ -94,9 +162,12 @@ func TestConsoleWithALostLeader(t *testing.T) {
 	followers := slices.DeleteFunc(slices.Clone(w.Members), func(m *cluster.Member) bool { return m == leader })
 	own, other := followers[0], followers[1]
 	defer own.Signal(syscall.SIGCONT)
+	defer other.Signal(syscall.SIGCONT)
 
-	input := map[string]any{"link": w.console("--socket", own.Socket), "leader": leader.Name}
+	input := map[string]any{"link": w.console("--socket", own.Socket), "leader": leader.Name, "other": other.Name}
 	w.browse("lostLeader", input, map[string]func() string{
+		"freeze another member":       func() string { other.Signal(syscall.SIGSTOP); return "" },
+		"thaw that member":            func() string { other.Signal(syscall.SIGCONT); return "" },
 		"kill the leader":             func() string { leader.Kill(); return "" },
 		"start the former leader":     func() string { w.Must(w.RestartMember(w.Ctx, leader)); return "" },
 		"freeze the console's member": func() string { own.Signal(syscall.SIGSTOP); return "" },

@@ -120,7 +120,7 @@ async function everyPage(page, input) {
     ["services", "services", ["batch", "web", "api", "Latency", " %", "GET /admin", "allow GET /orders from"]],
     ["rules", query("rules", { from: input.web, to: input.api, port: 80, method: "GET", path: "/orders" }), ["llowed"]],
     ["rule", query("rule", { id: input.rule }), ["/orders"]],
-    ["secrets", "secrets", ["db-password", input.web]],
+    ["secrets", query("secrets", { path: "shop" }), ["db-password", input.web]],
     ["secret", query("secret", { name: "shop/db-password" }), [input.web, "uid "]],
     ["federation", "federation", ["partner.test"]],
     ["acme", "acme", ["acme account create"]],
@@ -170,6 +170,42 @@ async function entryAndItsChange(page, input) {
   await page.locator(".events summary").click();
   want((await visible()) === 2, "a click does not show both the attempt and the outcome");
   await inspect(page, "opened change", input.everyPage);
+}
+
+async function editedEntry(page, input) {
+  const printed = await ask("edit the entry and the intention");
+  await open(page, "audit");
+  await page.getByLabel("Action").fill("update entry");
+  await page.getByRole("button", { name: "Filter" }).click();
+  await page.waitForURL(/action=update/);
+  await shows(page, ".events summary", "updated entry");
+  const rows = await page.locator(".events summary").allTextContents();
+  want(rows.length === 1, `the action "update entry" finds ${rows}, want only the update of the entry`);
+
+  await page.locator(".events summary").click();
+  const shown = await page.locator(".differences code:visible").allTextContents();
+  want(shown.length === 1 && shown[0].includes("x509_ttl") && printed.includes(shown[0]),
+    `the record shows the differences ${shown}, want those of ${printed}`);
+  want(!(await page.locator(".events").textContent()).includes('{"'), "the record still shows its versions as JSON");
+  await inspect(page, "edited entry", input.everyPage);
+}
+
+async function expiredEntry(page, input) {
+  await open(page, query("entry", { id: input.expired }));
+  await shows(page, "#entry", `This entry expired at ${input.expiry}`, afterReload);
+  await open(page, query("entry", { id: "never-created" }));
+  await shows(page, "#entry", "Not found");
+}
+
+async function podsAsHolders(page, input) {
+  const holders = page.locator("#identity h3:text-is('Holders') + *");
+  await open(page, query("identity", { id: input.web }));
+  const row = holders.locator("tr", { hasText: /k8s:pod-name:web/ });
+  await row.locator("time").first().waitFor();
+  await row.getByRole("link").first().click();
+  await shows(page, "#agent-workloads", "pod shop/web");
+  await open(page, query("identity", { id: input.web + "-canary" }));
+  await holders.filter({ hasText: "No connected agent" }).waitFor();
 }
 
 async function byKeyboard(page, input) {
@@ -232,10 +268,29 @@ async function withoutRole(browser, input) {
   await shows(page, "#overview-members", "may fail");
   await ask("take the role away");
   await shows(page, "#live", "Not live since");
+  want(!(await page.locator(".while-lost").isVisible()), "a member that denies the role counts as lost");
   await page.reload();
   await shows(page, "#overview-members", "Your role does not allow this");
   await inspect(page, "no role", input.everyPage);
   await page.context().close();
+}
+
+// showsLostMember requires a grey verdict that says what to do, above parts that have kept their last answers.
+async function showsLostMember(page, input) {
+  const soon = { timeout: 30_000 }; // less than the minute that a call may take
+  await shows(page, "#live", "Not live since", soon);
+  await shows(page, ".verdict .while-lost", "Check that the member is running", soon);
+  const background = (e) => getComputedStyle(e).backgroundColor;
+  const [verdict, grey] = [page.locator(".verdict"), page.getByRole("button", { name: "Search" })];
+  want((await verdict.evaluate(background)) === (await grey.evaluate(background)), "the verdict is not grey");
+  await inspect(page, "lost member", input.everyPage);
+  await shows(page, "#overview-status", "Trust domain");
+  await showsNoBrokenConnection(page);
+}
+
+async function showsNoBrokenConnection(page) {
+  const text = (await page.locator(".failure").allInnerTexts()).join(" ");
+  want(!/rpc error|desc =|--stale/.test(text), `without its member, the page says ${text}`);
 }
 
 async function membersDown(page, input) {
@@ -247,9 +302,10 @@ async function membersDown(page, input) {
   await shows(page, ".verdict", "Needs attention");
   await inspect(page, "member down", input.everyPage);
   await ask("kill the console's member");
-  await shows(page, "#live", "Not live since");
+  await showsLostMember(page, input);
   await page.reload();
   await shows(page, "#overview-members", "The member cannot answer");
+  await showsNoBrokenConnection(page);
 }
 
 async function expiredLink(browser) {
@@ -277,12 +333,13 @@ async function healthyShop(page, input) {
   await shows(page, ".box.focused", "web");
   want((await page.locator(".box").count()) === 3, "the focus on web does not leave only its caller and its callee");
 
-  await open(page, "secrets");
+  await open(page, query("secrets", { path: "database" }));
   await page.getByRole("link", { name: "database/shop" }).click();
   await shows(page, "#secret", input.api);
   await open(page, "explain");
   await shows(page, "#nearest-entries", "Enter a pod");
-  await open(page, query("audit", { outcome: "refused", action: "admin.explain_entries,admin.show_secret" }));
+  await open(page, query("services", { name: "example.org/shop/api" })); // the form of a Service's name too
+  await open(page, query("audit", { outcome: "refused", action: "admin." }));
   await shows(page, "#audit-events", "No record matches");
 }
 
@@ -296,6 +353,56 @@ async function deniedCalls(page, input) {
   await inspect(page, "record", input.everyPage);
 }
 
+async function reportWithTwoIDs(page, input) {
+  const fromTemplate = await ask("start the report");
+  await open(page, query("search", { q: "login" }));
+  await shows(page, "#search-results a", fromTemplate);
+
+  await open(page, query("services", { name: "report", show: "rules" }));
+  await shows(page, "table.calls", "example.org/ns/shop/*");
+  await open(page, query("services", { name: "nobody", show: "rules" }));
+  await shows(page, "#service-graph", "No known identity has this name");
+
+  await open(page, "overview");
+  await ask("let its secret expire");
+  const finding = page.locator("#overview-findings li", { hasText: `workload ${input.report}:` }).first();
+  for (const until = Date.now() + afterReload.timeout; !(await finding.count()) && Date.now() < until; ) {
+    await open(page, "overview"); // by itself, the page would wait a minute for its next check
+  }
+  await finding.locator(".command", { hasText: /^countersign secret put shop\/key$/ }).waitFor({ state: "attached" });
+  const text = await page.locator("#overview-findings").textContent();
+  want(!text.includes(fromTemplate), `the findings name the other ID of the report: ${text}`);
+}
+
+async function plaintextArrow(page, input) {
+  const arrows = page.locator(".graph > g .arrow.plaintext");
+  await open(page, "services");
+  want((await arrows.count()) === 0, "a call by mutual TLS is drawn as plaintext");
+  await ask("report a plaintext call");
+  await open(page, "services");
+  await shows(page, "table.calls tr:has(.badge.warn)", /plaintext.*shop\/cron.*sa\/stock.*port 8080/s);
+  await inspect(page, "plaintext", input.everyPage);
+
+  await page.getByRole("link", { name: "Focus on shop/cron (plaintext)" }).click();
+  await shows(page, ".box.focused", "cron");
+  const [all, plain] = [await page.locator(".graph > g .arrow").count(), await arrows.count()];
+  want(all === 1 && plain === 1, `the caller without a proxy has ${all} arrows, of which ${plain} are plaintext`);
+}
+
+async function jwtRotation(page, input) {
+  await open(page, "overview");
+  await ask("rotate the JWT key");
+  await shows(page, "#rotation-jwt", /jwt authority is being rotated.*Step [23] of 3/s);
+  await shows(page, "#overview-authorities .command", "bundle rollback --kind jwt");
+  const keys = await page.locator("#overview-authorities tbody th").allTextContents();
+  want(keys.sort().join() === "jwt,jwt,x509", `during a rotation of the JWT key, the authorities are ${keys}`);
+  want((await page.locator("#rotation-x509").count()) === 0, "the X.509 authority is shown as being rotated too");
+  await inspect(page, "jwt rotation", input.everyPage);
+
+  await ask("roll the JWT key back");
+  await page.locator("#rotation-jwt", { hasText: "is being rotated" }).waitFor({ state: "detached" });
+}
+
 async function stoppedProxy(page) {
   await open(page, "overview");
   await ask("stop the API's proxy, and keep calling");
@@ -304,6 +411,25 @@ async function stoppedProxy(page) {
   want((await page.locator(".verdict.ok").count()) === 0, "the verdict is green although calls keep failing");
   await open(page, "services");
   await shows(page, "#service-failures", finding);
+}
+
+async function oneFrozenOfThree(page, input) {
+  await open(page, "overview");
+  await shows(page, "#overview-status", "3 of 3", afterReload);
+  await ask("freeze another member");
+  await shows(page, "#overview-members tr:has(.bad)", input.other, afterReload);
+  await shows(page, "#overview-members", "No member may fail");
+  await shows(page, ".verdict", "Needs attention", afterReload);
+  want(!(await page.locator(".while-lost").isVisible()), "the console's own member counts as lost");
+  await inspect(page, "one frozen member", input.everyPage);
+
+  for (const url of ["search?q=web", "search", "entries", "services", "audit"]) {
+    await open(page, url);
+    await shows(page, "main", input.other); // each answer says what it lacks
+    const failures = await page.locator(".failure").allTextContents();
+    want(failures.length === 0, `with one frozen member, ${url} fails: ${failures}`);
+  }
+  await ask("thaw that member");
 }
 
 async function lostLeader(page, input) {
@@ -322,12 +448,13 @@ async function lostLeader(page, input) {
   await shows(page, "#overview-activity", note, afterReload);
 }
 
-async function frozenMember(page) {
+async function frozenMember(page, input) {
   await settled(page);
   await ask("freeze the console's member");
-  await shows(page, "#live", "Not live since", { timeout: 30_000 }); // less than the minute that a call may take
+  await showsLostMember(page, input);
   await ask("thaw the console's member");
   await page.locator("#live.on").waitFor();
+  want(!(await page.locator(".while-lost").isVisible()), "the verdict still says to check the member");
 }
 
 async function lostQuorum(page) {
@@ -378,9 +505,9 @@ async function expiringSecret(page) {
 }
 
 function tour(page, browser, input) {
-  const steps = [[everyPage, page], [overviewSortsDenials, page], [entryAndItsChange, page], [byKeyboard, page],
-    [liveUpdates, page], [refusedLinks, browser], [withoutRole, browser], [membersDown, page]];
-  if (input.slow) steps.splice(5, 0, [idlePage, page]);
+  const steps = [everyPage, overviewSortsDenials, entryAndItsChange, editedEntry, podsAsHolders, byKeyboard,
+    liveUpdates, expiredEntry, ...(input.slow ? [idlePage] : [])].map((step) => [step, page]);
+  steps.push([refusedLinks, browser], [withoutRole, browser], [membersDown, page]);
   if (input.slow) steps.push([expiredLink, browser]);
   if (input.pictures) steps.unshift([takePictures, page]);
   return steps;
@@ -389,8 +516,9 @@ function tour(page, browser, input) {
 // A scenario returns its steps, each with the page or the browser that it uses.
 const scenarios = {
   tour,
-  shop: (page, _, input) => [[healthyShop, page], [deniedCalls, page], ...(input.slow ? [[stoppedProxy, page]] : [])],
-  lostLeader: (page) => [[lostLeader, page], [frozenMember, page], [lostQuorum, page]],
+  shop: (page, _, input) => [healthyShop, deniedCalls, plaintextArrow, reportWithTwoIDs, jwtRotation,
+    ...(input.slow ? [stoppedProxy] : [])].map((step) => [step, page]),
+  lostLeader: (page) => [oneFrozenOfThree, lostLeader, frozenMember, lostQuorum].map((step) => [step, page]),
   scopedReader: (page) => [[scopedReader, page]],
   expiringSecret: (page) => [[expiringSecret, page]],
 };
