@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"time"
 
@@ -30,14 +31,17 @@ type Key struct{ ID, Secret, Token string }
 // clients do: in the environment, then in the file that the environment names, then in the home folder. Errors never
 // quote a file's content.
 func FindKey(file string, env func(string) string) (Key, error) {
-	profile := env("AWS_PROFILE")
+	profile, home, hasModes := env("AWS_PROFILE"), env("HOME"), true
+	if runtime.GOOS == "windows" { // where Go reports every file as readable by all, whatever its access control list
+		home, hasModes = env("USERPROFILE"), false
+	}
 	if file == "" {
 		if k := (Key{env("AWS_ACCESS_KEY_ID"), env("AWS_SECRET_ACCESS_KEY"), env("AWS_SESSION_TOKEN")}); k.ID != "" &&
 			k.Secret != "" {
 			return k, nil
 		}
-		if file = env("AWS_SHARED_CREDENTIALS_FILE"); file == "" && env("HOME") != "" {
-			file = filepath.Join(env("HOME"), ".aws", "credentials")
+		if file = env("AWS_SHARED_CREDENTIALS_FILE"); file == "" && home != "" {
+			file = filepath.Join(home, ".aws", "credentials")
 		}
 		if _, err := os.Stat(file); errors.Is(err, fs.ErrNotExist) {
 			return Key{}, fmt.Errorf("%w: no credentials found for the S3 bucket. Set backup.credentials_file (for "+
@@ -56,7 +60,7 @@ func FindKey(file string, env func(string) string) (Key, error) {
 		return Key{}, fmt.Errorf("%w: cannot read the S3 credentials from %s. The file is too large or is not a "+
 			"regular file",
 			identity.ErrInvalid, file)
-	case info.Mode().Perm()&0o027 != 0:
+	case hasModes && info.Mode().Perm()&0o027 != 0:
 		err := fmt.Errorf("%w: other users can read or change the credentials file %s (mode %04o). To fix "+
 			"that, run: `chmod 0600 %s`", identity.ErrInvalid, file, info.Mode().Perm(), shellword.Quote(file))
 		return Key{}, &durable.ModeError{Path: file, Err: err}
