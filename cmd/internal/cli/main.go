@@ -20,6 +20,7 @@ func Main(root *cobra.Command) int {
 		fmt.Fprintln(os.Stderr, "cannot disable core dumps:", err)
 		return ExitFailure
 	}
+	enableEscapeSequences()
 	experimental.SetDefaultBufferPool(newMessageBuffers()) // it must come before any use of gRPC
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	defer stop()

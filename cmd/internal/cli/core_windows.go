@@ -1,4 +1,0 @@
-package cli
-
-// disableCoreFiles has nothing to do: Go switches Windows Error Reporting off by default.
-func disableCoreFiles() error { return nil }
