@@ -202,6 +202,13 @@ func BuildArm64() (string, error) {
 	})
 }
 
+// BuildWindows returns a directory with countersign.exe, the admin program for windows/amd64.
+func BuildWindows() (string, error) {
+	return BuildOnce("windows", func(dir string) error {
+		return crossBuild(dir, "windows", "amd64", "./cmd/countersign")
+	})
+}
+
 // crossBuild leaves out the Kubernetes controller, because every library must be compiled again for another platform.
 func crossBuild(dir, system, arch string, packages ...string) error {
 	tags, err := cluster.BuildTags("..", "nocontroller")

@@ -1,7 +1,8 @@
 //go:build integration
 
 // Package platform runs the real package and images on a virtual machine with a current Linux. Its processor, amd64
-// or arm64, is emulated, so all tests are slow, and none is part of CI.
+// or arm64, is emulated, so all tests are slow, and none is part of CI. The package also runs the admin program under
+// Wine.
 package platform
 
 import (
@@ -19,7 +20,9 @@ import (
 
 func TestMain(m *testing.M) {
 	// Each build takes minutes, so a shard prepares only its own. Outside a shard, each test builds what it needs.
-	builds := map[string][]harness.Build{"platform": {release}, "arm64": {harness.BuildArm64}}
+	builds := map[string][]harness.Build{
+		"platform": {release}, "arm64": {harness.BuildArm64}, "windows": {harness.BuildWindows},
+	}
 	harness.MainWith(m, builds[os.Getenv("SHARD")])
 }
 
