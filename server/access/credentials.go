@@ -17,7 +17,8 @@ func (s *Service) principalOf(c rpc.Caller) authn.Principal {
 	if c.Chain == nil || len(*c.Chain) == 0 {
 		return authn.Principal{ID: c.ID, Issued: c.Issued, Expires: c.Expires}
 	}
-	p := authn.FromCertificate(c.ID, (*c.Chain)[0], c.Authority(s.cfg.State.Authorities, s.cfg.Now()))
+	p := c.Principal()
+	p.Authority = c.Authority(s.cfg.State.Authorities, s.cfg.Now())
 	p.Issued, p.Expires = c.Issued, c.ServedUntil()
 	return p
 }

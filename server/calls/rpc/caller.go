@@ -137,8 +137,9 @@ func tlsCaller(certs []*x509.Certificate, addr netip.Addr) (Caller, error) {
 
 // shared is what all calls of a connection know together.
 type shared struct {
-	authority  atomic.Pointer[string]    // the ID of the one above Chain; finding it verifies signatures
-	extended   atomic.Pointer[time.Time] // see Extend
+	principal  atomic.Pointer[authn.Principal] // what the first certificate of Chain says
+	authority  atomic.Pointer[string]          // the ID of the one above Chain; finding it verifies signatures
+	extended   atomic.Pointer[time.Time]       // see Extend
 	extensions atomic.Int64
 }
 
@@ -158,4 +159,19 @@ func (c Caller) Authority(authorities func() []identity.Authority, now time.Time
 		c.shared.authority.Store(&id)
 	}
 	return id
+}
+
+// Principal returns what the caller's certificate says, without its authority. The caller must have a certificate.
+// A connection reads it only once, because it cannot change. Whether it still counts must be judged at every call.
+func (c Caller) Principal() authn.Principal {
+	if c.shared != nil {
+		if known := c.shared.principal.Load(); known != nil {
+			return *known
+		}
+	}
+	p := authn.FromCertificate(c.ID, (*c.Chain)[0], "")
+	if c.shared != nil {
+		c.shared.principal.Store(&p)
+	}
+	return p
 }
