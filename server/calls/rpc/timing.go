@@ -87,7 +87,10 @@ func (s *Server) timeCall(a *callRecord, who Caller, method string, start time.T
 		s.timeBatch(a, who, time.Since(start), req, resp, err)
 	case adminv1.Mint_MintX509_FullMethodName:
 		s.timed(WorkX509, codeOf(err), time.Since(start), a.request)
-	case workloadv1.Workload_IssueJWT_FullMethodName, adminv1.Mint_MintJWT_FullMethodName:
+	case workloadv1.Workload_IssueJWT_FullMethodName:
+		batch, _ := req.(*workloadv1.IssueJWTRequest)
+		s.timeEach(a, who, WorkJWT, 1+len(batch.GetMore()), time.Since(start), err)
+	case adminv1.Mint_MintJWT_FullMethodName:
 		s.timed(WorkJWT, codeOf(err), time.Since(start), a.request)
 	case nodev1.Node_Renew_FullMethodName:
 		s.timed(WorkAgentSVID, codeOf(err), time.Since(start), a.request)
@@ -107,12 +110,17 @@ func (s *Server) timeBatch(a *callRecord, who Caller, took time.Duration, req, r
 		}
 		return
 	}
-	n, code := 1, codeOf(err)
-	if batch, _ := req.(*workloadv1.IssueX509Request); who.Kind == Agent {
-		n = min(max(len(batch.GetRequests()), 1), identity.MaxBatch)
+	batch, _ := req.(*workloadv1.IssueX509Request)
+	s.timeEach(a, who, WorkX509, len(batch.GetRequests()), took, err)
+}
+
+// timeEach reports one outcome for the n requests of a call. Only an agent's call counts as more than one.
+func (s *Server) timeEach(a *callRecord, who Caller, w Work, n int, took time.Duration, err error) {
+	if who.Kind != Agent {
+		n = 1
 	}
-	for range n {
-		s.timed(WorkX509, code, took, a.request)
+	for range min(max(n, 1), identity.MaxBatch) {
+		s.timed(w, codeOf(err), took, a.request)
 	}
 }
 

@@ -47,6 +47,19 @@ func TestBatchIsTimedByRequest(t *testing.T) {
 	}
 }
 
+func TestJWTBatchIsTimedByRequest(t *testing.T) {
+	req := &workloadv1.IssueJWTRequest{More: make([]*workloadv1.IssueJWTRequest_More, 2)}
+	for who, want := range map[Kind][]Work{Agent: {WorkJWT, WorkJWT, WorkJWT}, Guest: {WorkJWT}} {
+		var got []Work
+		s := &Server{cfg: Config{Timer: func(w Work, _ Result, _ time.Duration, _ string) { got = append(got, w) }}}
+		s.timeCall(&callRecord{}, Caller{Kind: who}, workloadv1.Workload_IssueJWT_FullMethodName,
+			time.Now(), req, nil, identity.ErrInvalid)
+		if !slices.Equal(got, want) {
+			t.Errorf("%s: got %v, want %v", who, got, want)
+		}
+	}
+}
+
 func TestReasons(t *testing.T) {
 	s := &Server{}
 	for _, err := range []error{

@@ -40,7 +40,7 @@ func (w *WIT) IssueWIT(ctx context.Context, req *workloadv1.IssueWITRequest) (*w
 		return nil, err
 	}
 	resp := &workloadv1.IssueWITResponse{Revision: s.cfg.State.Revision()}
-	prepare := func(g grant, _ []identity.Selector, ttl time.Duration, e *audit.Event) (*ca.PreparedWIT, error) {
+	prepare := func(g tokenGrant, _ []identity.Selector, ttl time.Duration, e *audit.Event) (*ca.PreparedWIT, error) {
 		p, err := s.cfg.CA.PrepareWIT(g.ID, key, ttl)
 		if err != nil {
 			return nil, fmt.Errorf("preparing the WIT-SVID of entry %s: %w", g.entry.ID, err)
@@ -48,7 +48,7 @@ func (w *WIT) IssueWIT(ctx context.Context, req *workloadv1.IssueWITRequest) (*w
 		e.Details = audit.Details{{Key: "jti", Value: p.TokenID()}, {Key: "kid", Value: identity.WITKeyID(p.KeyID())}}
 		return p, nil
 	}
-	sign := func(g grant, p *ca.PreparedWIT) error {
+	sign := func(g tokenGrant, p *ca.PreparedWIT) error {
 		token, err := p.Issue()
 		resp.Svids = append(resp.Svids, &workloadv1.WITSVID{EntryId: g.entry.ID, Token: token})
 		return err
