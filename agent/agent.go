@@ -39,6 +39,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/singleflight"
 
+	"countersign.io/countersign/agent/batching"
 	"countersign.io/countersign/agent/hostclock"
 	"countersign.io/countersign/agent/internal/cache"
 	"countersign.io/countersign/agent/internal/clock"
@@ -47,7 +48,6 @@ import (
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/agent/relay"
 	"countersign.io/countersign/api/distrust"
-	"countersign.io/countersign/api/errcode"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
@@ -61,7 +61,8 @@ const (
 	attestTimeout     = 5 * time.Second  // to attest one workload anew
 	freshWait         = time.Second      // how long a caller waits for a newer SVID than a live one past half-life
 	provenAfter       = time.Second      // after a session of this length, the next member is tried without backoff
-	issueWorkers      = 4                // IssueX509 calls in flight for each queue
+	issueWorkers      = 4                // IssueX509 calls in flight for each lane
+	jwtWorkers        = 2                // IssueJWT calls in flight for each workload
 	maxJWTs           = 4096             // cached answers
 )
 
@@ -163,9 +164,10 @@ type Agent struct {
 	lateLogged atomic.Bool // the log has reported that pods' tokens are being refused
 	skew       clock.Skew
 	// Renewals can wait for a slow member, and must not keep callers waiting meanwhile.
-	callers, renewals queues
+	callers, renewals issueQueue
 	secondTries       sync.WaitGroup // see finishBatch
 	jwts              *lru.Cache[jwtKey, jwtAnswer]
+	jwtQueue          *batching.Queue[*jwtRequest]
 	jwtGo             singleflight.Group
 	jwtsIssued        atomic.Uint64
 	keygen            chan struct{} // bounds the keys being made at once
@@ -267,10 +269,11 @@ func (a *Agent) wire() {
 		toMembers.PodToken = a.podToken
 	}
 	a.link = link.New(toMembers)
-	a.callers, a.renewals = newQueues(a.link.Slack), newQueues(a.link.BackgroundSlack)
+	a.callers, a.renewals = newIssueQueue(a.link.Slack), newIssueQueue(a.link.BackgroundSlack)
+	a.jwtQueue = batching.NewQueue[*jwtRequest](identity.MaxBatch, jwtWorkers)
 	a.store = state.NewStore(state.StoreConfig{
 		Dir: a.dir, Cache: a.cache, Log: a.log, Own: a.own.Load, Clock: &a.clock,
-		Busy: a.callers.pods.Crowded, SawRevision: a.link.RecordRevision, Compromised: &a.compromised,
+		Busy: a.callers.Crowded, SawRevision: a.link.RecordRevision, Compromised: &a.compromised,
 		Trust: func() (*trust.Bundles, string, []string) { return a.bundles.Load(), a.anchor(), a.link.Members() },
 	})
 	a.keyFile = state.NewKeyFile(state.KeyFileConfig{
@@ -355,10 +358,11 @@ func (a *Agent) Run(ctx context.Context) error {
 		defer unlink()
 		return a.runLink(linked)
 	})
-	g.Go(func() error { return a.cache.Run(ctx, a.renewals.expect, a.renew) })
+	g.Go(func() error { return a.cache.Run(ctx, a.renewals.Expect, a.renew) })
 	g.Go(func() error { return a.runClock(ctx) })
 	g.Go(func() error { return a.runIssuer(ctx, a.callers) })
 	g.Go(func() error { return a.runIssuer(ctx, a.renewals) })
+	g.Go(func() error { a.runJWTIssuer(ctx); return nil })
 	g.Go(func() error { return a.keyFile.Run(ctx) })
 	g.Go(func() error { a.rememberCluster(ctx); return nil })
 	g.Go(func() error { a.rememberAddress(ctx); return nil })
@@ -369,11 +373,9 @@ func (a *Agent) Run(ctx context.Context) error {
 	}
 	err := g.Wait()
 	a.secondTries.Wait()
-	stopped := fmt.Errorf("%w: %w", identity.ErrUnavailable, errcode.ErrAgentStopping)
-	a.link.Down(stopped)
-	for _, r := range slices.Concat(a.callers.pods.Stop(), a.callers.processes.Stop(), a.renewals.pods.Stop(),
-		a.renewals.processes.Stop()) {
-		a.finish(r, nil, stopped)
+	a.link.Down(errStopping)
+	for _, r := range slices.Concat(a.callers.Stop(), a.renewals.Stop()) {
+		a.finish(r, nil, errStopping)
 	}
 	if a.dir != nil {
 		a.store.Flush() // before the streams end, so that a restart finds all SVIDs that are live now
@@ -382,7 +384,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	if err := a.saveCompromised(); err != nil {
 		a.log.Error(compromisedUnsaved, "error", err)
 	}
-	a.cache.EndStreams(stopped)
+	a.cache.EndStreams(errStopping)
 	if err != nil && !errors.Is(err, context.Canceled) {
 		return fmt.Errorf("running the agent: %w", err)
 	}

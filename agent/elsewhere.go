@@ -113,14 +113,14 @@ func isAboutKube(err error) bool {
 
 // jwtElsewhere returns the outcome at another member, if the first may be the fault of its member alone and the other
 // is better.
-func (a *Agent) jwtElsewhere(ctx context.Context, first jwtOutcome, token []byte,
+func (a *Agent) jwtElsewhere(ctx context.Context, first jwtOutcome, token string,
 	ask func(context.Context, *link.Session) (jwtOutcome, error)) jwtOutcome {
 	cause, timeout := link.WrongClock, link.CallTimeout
 	switch {
 	case errors.Is(first.verdict, errcode.ErrKubeUnreachable):
 		cause = link.KubeUnreachable
-	case errors.Is(first.verdict, identity.ErrWrongTime) && mayBeInTime(token, a.clock.Now()):
-	case first.misdated:
+	case errors.Is(first.verdict, identity.ErrWrongTime) && mayBeInTime([]byte(token), a.clock.Now()):
+	case first.misdated():
 		timeout = link.BetterDatesTimeout
 	default:
 		return first
@@ -132,7 +132,7 @@ func (a *Agent) jwtElsewhere(ctx context.Context, first jwtOutcome, token []byte
 		switch {
 		case err != nil:
 			return false, err
-		case first.misdated && other.misdated:
+		case first.misdated() && other.misdated():
 			return false, link.ErrSameDates
 		case cause == link.KubeUnreachable && isDecision(other.verdict):
 			// A refusal names no revision, so it is not passed on. But this member can decide, and the agent moves

@@ -179,6 +179,7 @@ type member struct {
 	hangSync  bool
 	hangRenew bool
 	hangJWT   bool
+	onlyFirst bool                   // it answers only the first JWT request of a batch, as 0.11.0 does
 	slowSync  time.Duration          // before its first message
 	dead      bool                   // answers no probe
 	hangIssue chan struct{}          // closed to let go
@@ -670,8 +671,8 @@ func (m *member) IssueX509(ctx context.Context,
 }
 
 func (m *member) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest) (*workloadv1.IssueJWTResponse, error) {
-	var hang bool
-	m.set(func() { hang = m.hangJWT })
+	var hang, onlyFirst bool
+	m.set(func() { hang, onlyFirst = m.hangJWT, m.onlyFirst })
 	if hang {
 		<-ctx.Done()
 		return nil, ctx.Err()
@@ -694,22 +695,30 @@ func (m *member) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest) 
 	if agentOf(ctx) == "" {
 		resp.Bundle = api.BundleToWire(m.c.bundle)
 	}
-	for _, g := range grants {
-		if req.SpiffeId != "" && req.SpiffeId != g.id {
-			continue
+	sign := func(audience []string) (svids []*workloadv1.JWTSVID) {
+		for _, g := range grants {
+			if req.SpiffeId != "" && req.SpiffeId != g.id {
+				continue
+			}
+			now := time.Now().Add(time.Duration(m.signsAhead.Load()))
+			s := &workloadv1.JWTSVID{
+				EntryId: g.entry, SpiffeId: g.id, Token: m.c.signer().Token(g.id, audience, 5*time.Minute),
+				IssuedAt: timestamppb.New(now), ExpiresAt: timestamppb.New(now.Add(5 * time.Minute)),
+			}
+			if m.c.badJWT != nil {
+				m.c.badJWT(s)
+			}
+			svids = append(svids, s)
 		}
-		now := time.Now().Add(time.Duration(m.signsAhead.Load()))
-		s := &workloadv1.JWTSVID{
-			EntryId: g.entry, SpiffeId: g.id, Token: m.c.signer().Token(g.id, req.Audience, 5*time.Minute),
-			IssuedAt: timestamppb.New(now), ExpiresAt: timestamppb.New(now.Add(5 * time.Minute)),
-		}
-		if m.c.badJWT != nil {
-			m.c.badJWT(s)
-		}
-		resp.Svids = append(resp.Svids, s)
+		return svids
 	}
-	if len(resp.Svids) == 0 {
+	if resp.Svids = sign(req.Audience); len(resp.Svids) == 0 {
 		return nil, status.Error(codes.PermissionDenied, "permission denied: not entitled")
+	}
+	if !onlyFirst {
+		for _, more := range req.More {
+			resp.More = append(resp.More, &workloadv1.IssueJWTResponse_More{Svids: sign(more.Audience)})
+		}
 	}
 	return resp, nil
 }

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"countersign.io/countersign/agent/batching"
@@ -32,28 +31,30 @@ type issueRequest struct {
 	span     *trace.Span // from launch to finish
 }
 
-// queues holds the waiting requests of callers, or those of renewals. Pods and plain processes are apart, because a
-// pod's token may make a member wait for a slow API server.
-type queues struct {
-	pods, processes *batching.Queue[*issueRequest]
-	slack           func() time.Duration // how much longer than usual a member may take for them
-}
+func (r *issueRequest) traced() *trace.Span { return r.span }
 
-func newQueues(slack func() time.Duration) queues {
-	return queues{
-		pods:      batching.NewQueue[*issueRequest](identity.MaxBatch, issueWorkers),
-		processes: batching.NewQueue[*issueRequest](identity.MaxBatch, issueWorkers), slack: slack,
+// lane keeps pods and plain processes apart, because a pod's token may make a member wait for a slow API server.
+func (r *issueRequest) lane() string {
+	if len(r.evidence.Token) > 0 || r.evidence.Pod != "" {
+		return "pods"
 	}
+	return "processes"
 }
 
-// expect is batching.Queue.Expect for requests of either kind.
-func (q queues) expect(n int) {
-	q.pods.Expect(n)
-	q.processes.Expect(n)
+// issueQueue holds the waiting requests of callers, or those of renewals.
+type issueQueue struct {
+	*batching.Queue[*issueRequest]
+	slack func() time.Duration // how much longer than usual a member may take for them
 }
+
+func newIssueQueue(slack func() time.Duration) issueQueue {
+	return issueQueue{batching.NewQueue[*issueRequest](identity.MaxBatch, issueWorkers), slack}
+}
+
+var errStopping = fmt.Errorf("%w: %w", identity.ErrUnavailable, errcode.ErrAgentStopping)
 
 // launch queues the request for a workload. It does not wait: the flight delivers the result.
-func (a *Agent) launch(ctx context.Context, to queues, w *cache.Workload, f *cache.Flight, ev identity.Evidence) {
+func (a *Agent) launch(ctx context.Context, to issueQueue, w *cache.Workload, f *cache.Flight, ev identity.Evidence) {
 	ctx, span := trace.Start(ctx, "agent.request")
 	var key trust.KeyPair
 	err := tokenNeeded(w.Caller, &ev)
@@ -67,12 +68,8 @@ func (a *Agent) launch(ctx context.Context, to queues, w *cache.Workload, f *cac
 	}
 	r := &issueRequest{w: w, f: f, cacheKey: cache.Key(w.Caller, ev.Token), evidence: cloneEvidence(ev), key: key}
 	r.span, f.Span = span, span
-	q := to.processes
-	if len(ev.Token) > 0 || ev.Pod != "" {
-		q = to.pods
-	}
-	if err == nil && !q.Put(r) {
-		err = fmt.Errorf("%w: %w", identity.ErrUnavailable, errcode.ErrAgentStopping)
+	if err == nil && !to.Put(r.lane(), r) {
+		err = errStopping
 	}
 	if err != nil {
 		a.finish(r, &cache.Result{Err: err}, nil)
@@ -126,9 +123,9 @@ func (a *Agent) finish(r *issueRequest, res *cache.Result, err error) {
 	a.logLateTokens(res.Err)
 }
 
-// runIssuer serves the queues until ctx ends.
-func (a *Agent) runIssuer(ctx context.Context, q queues) error {
-	serve := func(batch []*issueRequest) {
+// runIssuer serves the queue until ctx ends.
+func (a *Agent) runIssuer(ctx context.Context, q issueQueue) error {
+	q.Run(ctx, func(batch []*issueRequest) {
 		if batch = a.makeKeys(ctx, batch); len(batch) == 0 {
 			return
 		}
@@ -139,15 +136,11 @@ func (a *Agent) runIssuer(ctx context.Context, q queues) error {
 		for _, r := range batch { // a member answers a pod one at a time
 			a.issueBatch(ctx, q, []*issueRequest{r})
 		}
-	}
-	var wg sync.WaitGroup
-	wg.Go(func() { q.processes.Run(ctx, serve) })
-	q.pods.Run(ctx, serve)
-	wg.Wait()
+	})
 	return nil
 }
 
-func (a *Agent) issueBatch(ctx context.Context, q queues, batch []*issueRequest) {
+func (a *Agent) issueBatch(ctx context.Context, q issueQueue, batch []*issueRequest) {
 	var results []cache.Result
 	var at *link.Session
 	traced, span := traceBatch(ctx, batch)

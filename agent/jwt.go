@@ -7,23 +7,21 @@ import (
 	"slices"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/go-jose/go-jose/v4"
+	"github.com/go-jose/go-jose/v4/jwt"
 	"github.com/spiffe/go-spiffe/v2/bundle/jwtbundle"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
-	"github.com/spiffe/go-spiffe/v2/svid/jwtsvid"
 
 	"countersign.io/countersign/agent/internal/cache"
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
-	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/api"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/identity/revocation"
-	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // JWTKey is the key of a cached response. A change of the workload's entries changes its epoch, which invalidates the
@@ -107,15 +105,14 @@ func (a *Agent) fetchJWT(ctx context.Context, wl *attestor.Workload, audience []
 	}
 	// The request is shared and its response is cached even if all callers leave, so it needs its own copy of the
 	// token.
-	ev := cloneEvidence(wl.Evidence)
+	own := *wl
+	own.Evidence = cloneEvidence(wl.Evidence)
 	asked := false // by this caller, whose function ran
 	request := fmt.Sprintf("%d\x00%d\x00%s\x00%s", key.epoch, edits, key.id, key.audience)
 	res := a.jwtGo.DoChan(request, func() (any, error) {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), link.CallTries*link.CallTimeout)
-		defer cancel()
-		defer clear(ev.Token)
+		defer own.Wipe()
 		asked = true
-		got, err := a.issueJWT(ctx, ev, audience, id, a.cache.KnownRevisionOf(w))
+		got, err := a.issueJWT(context.WithoutCancel(ctx), &own, audience, id, a.cache.KnownRevisionOf(w))
 		if err != nil {
 			got = jwtAnswer{err: err, until: a.clock.Now().Add(cache.RefusalTTL)}
 		}
@@ -140,10 +137,8 @@ func (a *Agent) fetchJWT(ctx context.Context, wl *attestor.Workload, audience []
 			}
 			got := r.Val.(jwtAnswer)
 			if got.unique && !asked {
-				defer clear(ev.Token)
-				ctx, cancel := context.WithTimeout(ctx, link.CallTries*link.CallTimeout)
-				defer cancel()
-				if got, err = a.issueJWT(ctx, ev, audience, id, a.cache.KnownRevisionOf(w)); err != nil {
+				defer own.Wipe()
+				if got, err = a.issueJWT(ctx, &own, audience, id, a.cache.KnownRevisionOf(w)); err != nil {
 					return nil, err
 				}
 				got.notices = notices
@@ -206,17 +201,8 @@ func (a *Agent) stillAccepts(answer jwtAnswer, now time.Time) bool {
 	return !slices.ContainsFunc(answer.keyIDs, hasLeft) && !a.hasRevoked(answer, now)
 }
 
-// keyIDOf returns the key ID in the header of a verified token. If that fails, it returns an ID that no bundle has.
-func keyIDOf(token string) string {
-	parsed, err := jose.ParseSignedCompact(token, identity.JWTAlgorithms[jose.SignatureAlgorithm]())
-	if err != nil {
-		return ""
-	}
-	return parsed.Signatures[0].Header.KeyID
-}
-
 // canonicalAudiences returns the audiences sorted and without duplicates. None may contain a NUL byte, which separates
-// them in the cache's keys.
+// them in the cache's keys. It rejects all that a member would, because one bad audience would fail its whole batch.
 func canonicalAudiences(in []string) ([]string, error) {
 	if err := identity.CheckAudiences(in...); err != nil {
 		return nil, err
@@ -225,73 +211,11 @@ func canonicalAudiences(in []string) ([]string, error) {
 		if strings.ContainsRune(a, 0) {
 			return nil, fmt.Errorf("%w: audience %d of the request contains a NUL byte", identity.ErrInvalid, i+1)
 		}
+		if !utf8.ValidString(a) {
+			return nil, fmt.Errorf("%w: audience %d of the request is not valid UTF-8", identity.ErrInvalid, i+1)
+		}
 	}
 	return slices.Compact(slices.Sorted(slices.Values(in))), nil
-}
-
-// jwtOutcome is what one member has answered.
-type jwtOutcome struct {
-	jwtAnswer
-	verdict error // about the workload: the call itself succeeded
-	at      *link.Session
-}
-
-// issueJWT requests JWT-SVIDs decided at revision since or later. An older revision may include identities that have
-// ended.
-func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []string, id spiffeid.ID,
-	since uint64) (jwtAnswer, error) {
-	req := &workloadv1.IssueJWTRequest{Evidence: evidenceToWire(ev), Audience: audience}
-	if !id.IsZero() {
-		req.SpiffeId = id.String()
-	}
-
-	ask := func(ctx context.Context, s *link.Session) (jwtOutcome, error) {
-		out := jwtOutcome{at: s}
-		resp, err := workloadv1.NewWorkloadClient(s.Conn).IssueJWT(ctx, req)
-		if err = api.FromStatus(err); err != nil {
-			// The call has only one status, so a refusal counts as the workload's. If the agent itself is refused, the
-			// Sync stream ends as well. An API server may be down for all members, so that does not end the session.
-			if !fault.Transient(err) || isAboutKube(err) {
-				out.verdict = err
-				return out, nil
-			}
-			return out, fmt.Errorf("asking for JWT-SVIDs: %w", err)
-		}
-		a.link.ObserveRevision(s, resp.Revision, 0)
-		a.store.SawPosition(epoch.Position{Sequence: resp.BundleSequence, Revision: resp.Revision})
-		if resp.Revision < since {
-			out.verdict = link.ErrLags
-			return out, nil
-		}
-		step := trace.Step(ctx, "agent.verify")
-		out.jwtAnswer, err = verifyJWTs(a.bundles.Load().JWT, resp.Svids, audience, id, a.clock.Now())
-		step.End(err)
-		a.jwtsIssued.Add(uint64(len(out.svids)))
-		if a.hasRevoked(out.jwtAnswer, a.clock.Now()) { // the member has not heard of the revocation
-			out.jwtAnswer, out.verdict = jwtAnswer{}, link.ErrLags
-		}
-		return out, err
-	}
-
-	var out jwtOutcome
-	err := a.link.Call(ctx, a.link.Slack, func(ctx context.Context, s *link.Session) (err error) {
-		out, err = ask(ctx, s)
-		return err
-	})
-	if err != nil {
-		return jwtAnswer{}, err
-	}
-	out = a.jwtElsewhere(ctx, out, ev.Token, ask)
-
-	if errors.Is(out.verdict, identity.ErrWrongTime) { // it has a live X.509-SVID, and so an identity
-		return jwtAnswer{}, fault.Unavailable(out.verdict)
-	}
-	verdict := out.at.SoftenRefusal(awaitsToken(&ev, out.verdict))
-	a.noteCallError(verdict)
-	if verdict != nil && !fault.Transient(verdict) {
-		verdict = fault.Denied(verdict)
-	}
-	return out.jwtAnswer, verdict
 }
 
 // verifyJWTs verifies an answer by the bundle's JWT authorities: signature, audience, subject, expiry (JWT-SVID section
@@ -307,40 +231,79 @@ func verifyJWTs(bundle *jwtbundle.Bundle, svids []*workloadv1.JWTSVID, audience 
 		return fail("the response contains no SVID")
 	}
 	for _, s := range svids {
-		if !identity.IsCompact(s.Token) {
-			return fail("a token contains characters that are not base64url")
-		}
-		got, err := jwtsvid.ParseAndValidate(s.Token, bundle, audience[:1])
+		got, err := verifyToken(bundle, s.Token)
 		if err != nil {
 			return fail("%v", err)
 		}
-		if got.ID.String() != s.SpiffeId || !id.IsZero() && got.ID != id {
-			return fail("the token is for %s, but the response names %q and the request named %q",
-				got.ID, s.SpiffeId, id)
-		}
-		if _, err := identity.ParseWorkloadID(bundle.TrustDomain(), got.ID.String()); err != nil {
+		subject, err := identity.ParseWorkloadID(bundle.TrustDomain(), got.Subject)
+		if err != nil {
 			return fail("%v", err)
 		}
+		if got.Subject != s.SpiffeId || (!id.IsZero() && subject != id) {
+			return fail("the token is for %s, but the response names %q and the request named %q",
+				subject, s.SpiffeId, id)
+		}
 		for _, want := range audience {
-			if !slices.Contains(got.Audience, want) {
-				return fail("the token of %s is not for audience %q", got.ID, want)
+			if !got.Audience.Contains(want) {
+				return fail("the token of %s is not for audience %q", subject, want)
 			}
 		}
-		if !now.Before(got.Expiry) || len(s.Hint) > identity.MaxHintBytes {
-			return fail("the token of %s has expired, or its hint is too long (%d bytes)", got.ID, len(s.Hint))
+		expiry := got.Expiry.Time().UTC() // zero if the claim is missing
+		if !now.Before(expiry) || len(s.Hint) > identity.MaxHintBytes {
+			return fail("the token of %s has expired, or its hint is too long (%d bytes)", subject, len(s.Hint))
 		}
+
 		out.svids = append(out.svids, identity.JWTSVID{
-			ID: got.ID, Token: s.Token, Hint: s.Hint, IssuedAt: api.TimeFromWire(s.IssuedAt), ExpiresAt: got.Expiry,
+			ID: subject, Token: s.Token, Hint: s.Hint, IssuedAt: api.TimeFromWire(s.IssuedAt), ExpiresAt: expiry,
 		})
-		out.entries, out.keyIDs = append(out.entries, s.EntryId), append(out.keyIDs, keyIDOf(s.Token))
-		out.facts = append(out.facts, revocation.OfClaims(got.ID, got.Claims))
-		if s.IssuedAt != nil && clock.Misdated(s.IssuedAt.AsTime().Add(-identity.Backdate), got.Expiry, now) {
+		out.entries, out.keyIDs = append(out.entries, s.EntryId), append(out.keyIDs, got.keyID)
+		out.facts = append(out.facts, revocation.OfClaims(subject, got.all))
+		if s.IssuedAt != nil && clock.Misdated(s.IssuedAt.AsTime().Add(-identity.Backdate), expiry, now) {
 			out.misdated = true
 		}
-		out.unique = out.unique || got.Claims["jti"] != nil
-		if until := now.Add(got.Expiry.Sub(now) / 2); out.until.IsZero() || until.Before(out.until) {
-			out.until, out.ends = until, got.Expiry
+		out.unique = out.unique || got.all["jti"] != nil
+		if until := now.Add(expiry.Sub(now) / 2); out.until.IsZero() || until.Before(out.until) {
+			out.until, out.ends = until, expiry
 		}
 	}
 	return out, nil
+}
+
+// verifiedToken is the content of a token whose signature is valid.
+type verifiedToken struct {
+	jwt.Claims
+	all   map[string]any
+	keyID string
+}
+
+// verifyToken checks a token's form, signature and dates. It calls go-jose as go-spiffe's jwtsvid.ParseAndValidate
+// does. That function does not return the key ID, for which the token would have to be parsed a second time.
+func verifyToken(bundle *jwtbundle.Bundle, token string) (*verifiedToken, error) {
+	if !identity.IsCompact(token) {
+		return nil, errors.New("a token contains characters that are not base64url")
+	}
+	parsed, err := jwt.ParseSigned(token, identity.JWTAlgorithms[jose.SignatureAlgorithm]())
+	if err != nil {
+		return nil, errors.New("a token is not a signed JWT")
+	}
+	header := &parsed.Headers[0]
+	if typ, ok := header.ExtraHeaders[jose.HeaderType]; ok && typ != "JWT" && typ != "JOSE" {
+		return nil, errors.New("a token's typ is neither JWT nor JOSE")
+	}
+	key, ok := bundle.FindJWTAuthority(header.KeyID)
+	if !ok {
+		return nil, fmt.Errorf("a token was signed by key %.100q, which is not in the bundle", header.KeyID)
+	}
+
+	got := &verifiedToken{keyID: header.KeyID}
+	if err := parsed.Claims(key, &got.Claims, &got.all); err != nil {
+		return nil, fmt.Errorf("verifying a token: %w", err)
+	}
+	if err := got.Validate(jwt.Expected{}); err != nil {
+		return nil, fmt.Errorf("checking a token's dates: %w", err)
+	}
+	if got.Audience.Contains("") {
+		return nil, errors.New("a token has an empty audience")
+	}
+	return got, nil
 }

@@ -1,8 +1,8 @@
 package agent
 
 import (
+	"crypto/rand"
 	"crypto/x509"
-	"encoding/base64"
 	"errors"
 	"fmt"
 	"strings"
@@ -107,7 +107,7 @@ func TestUniqueJWTsAreNotShared(t *testing.T) {
 	c.member("a")
 	c.grant("web", web())
 	c.badJWT = func(s *workloadv1.JWTSVID) {
-		s.Token = c.ca.TokenWithID(fmt.Sprint(c.jwts), s.SpiffeId, []string{"db"}, time.Hour)
+		s.Token = c.ca.TokenWithID(rand.Text(), s.SpiffeId, []string{"db"}, time.Hour)
 	}
 	a := run(t, c.config())
 	var seen sync.Map
@@ -236,20 +236,7 @@ func TestCachedJWTNeedsItsKeyInTheBundle(t *testing.T) {
 		}
 		publish(next) // the member still signs with the first key, so the renewal fails
 		if got := fetch(); got != "" {
-			t.Errorf("after the key has left, got a token of key %s, want an error", keyIDOf(got))
+			t.Error("after the key has left, got a token, want an error")
 		}
 	})
-}
-
-func TestKeyIDIsTheOneThatTheVerifierReads(t *testing.T) {
-	for header, want := range map[string]string{
-		`{"alg":"ES256","kid":"a"}`:           "a",
-		`{"alg":"RS256","kid":"a","KID":"b"}`: "a",
-		`{"alg":"none","kid":"a"}`:            "",
-		`{"alg":"ES256"`:                      "",
-	} {
-		if got := keyIDOf(base64.RawURLEncoding.EncodeToString([]byte(header)) + ".e30.AA"); got != want {
-			t.Errorf("the header %s gives the key ID %q, want %q", header, got, want)
-		}
-	}
 }

@@ -3,10 +3,13 @@ package agent
 import (
 	"crypto/x509"
 	"errors"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/go-jose/go-jose/v4"
+	"github.com/go-jose/go-jose/v4/jwt"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/agent/internal/agenttest"
@@ -15,6 +18,7 @@ import (
 	"countersign.io/countersign/agent/relay"
 	"countersign.io/countersign/api/distrust"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 )
 
@@ -33,10 +37,33 @@ func TestWhichJWTsTheAgentPassesOn(t *testing.T) {
 			t.Errorf("got unique = %t, misdated = %t, the expiry %v and the error %v, want true, false, %v and none",
 				got.unique, got.misdated, got.ends, err, want)
 		}
+		if !slices.Equal(got.keyIDs, []string{ca.KeyID, ca.KeyID, ca.KeyID}) {
+			t.Errorf("got the key IDs %q, want %q for each token", got.keyIDs, ca.KeyID)
+		}
+
+		// edited returns a token that is valid but for its type and one claim.
+		edited := func(typ jose.ContentType, claim string, value any) []*workloadv1.JWTSVID {
+			claims := map[string]any{"sub": id, "aud": audience, "exp": now.Add(time.Hour).Unix()}
+			claims[claim] = value
+			signer := must(jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: ca.JWTKey},
+				new(jose.SignerOptions).WithType(typ).WithHeader("kid", ca.KeyID)))
+			return []*workloadv1.JWTSVID{{SpiffeId: id, Token: must(jwt.Signed(signer).Claims(claims).Serialize())}}
+		}
+		if _, err := verify(edited("JOSE", "aud", "db")...); err != nil {
+			t.Errorf("the type JOSE and a single audience: got the error %v, want none", err)
+		}
+		later := now.Add(2 * time.Minute).Unix()
 		for name, svids := range map[string][]*workloadv1.JWTSVID{
-			"no token":     nil,
-			"a line break": {{SpiffeId: id, Token: long.Token + "\n"}},
-			"another ID":   {{SpiffeId: id + "2", Token: ca.Token(id+"2", audience, time.Hour)}},
+			"no token":             nil,
+			"a line break":         {{SpiffeId: id, Token: long.Token + "\n"}},
+			"a WIT-SVID":           edited(identity.WITType, "sub", id),
+			"no subject":           edited("JWT", "sub", nil),
+			"no expiry":            edited("JWT", "exp", nil),
+			"an empty audience":    edited("JWT", "aud", []string{"db", ""}),
+			"not valid yet":        edited("JWT", "nbf", later),
+			"issued in the future": edited("JWT", "iat", later),
+			"a malformed claim":    edited("JWT", "nbf", "soon"),
+			"another ID":           {{SpiffeId: id + "2", Token: ca.Token(id+"2", audience, time.Hour)}},
 		} {
 			if _, err := verify(svids...); !errors.Is(err, fault.ErrBadResponse) {
 				t.Errorf("%s: got the error %v, want %v", name, err, fault.ErrBadResponse)

@@ -40,7 +40,7 @@ func TestBatchesGrowUnderLoad(t *testing.T) {
 		q := NewQueue[int](3, 1)
 		next := serve(t, q)
 		for i := range 5 {
-			q.Put(i)
+			q.Put("", i)
 			synctest.Wait()
 		}
 		want(t, next(), 0)
@@ -55,15 +55,15 @@ func TestBatchWaitsForWhatWasAnnounced(t *testing.T) {
 		q := NewQueue[int](3, 1)
 		next := serve(t, q)
 		q.Expect(1)
-		q.Put(0)
+		q.Put("", 0)
 		want(t, next())
-		q.Put(1)
+		q.Put("", 1)
 		q.Expect(-1)
 		want(t, next(), 0, 1)
 
 		q.Expect(1) // which never comes
 		for i := range 4 {
-			q.Put(i)
+			q.Put("", i)
 		}
 		want(t, next(), 0, 1, 2)
 		want(t, next())
@@ -72,14 +72,33 @@ func TestBatchWaitsForWhatWasAnnounced(t *testing.T) {
 	})
 }
 
+func TestLanesShareNoBatchAndNoWorker(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		q := NewQueue[int](3, 1)
+		next := serve(t, q)
+		for i, lane := range []string{"slow", "slow", "other", "slow", "other"} {
+			q.Put(lane, i)
+			synctest.Wait()
+		}
+		want(t, next(), 0)
+		want(t, next(), 2) // it did not wait for the worker of the slow lane
+		want(t, next(), 1, 3)
+		want(t, next(), 4)
+		want(t, next())
+		if n := len(q.waiting) + len(q.serving); n != 0 {
+			t.Errorf("the idle queue remembers %d lanes, want none", n)
+		}
+	})
+}
+
 func TestStopReturnsWhatWasNotServed(t *testing.T) {
 	q := NewQueue[int](3, 1)
-	q.Put(1)
+	q.Put("", 1)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	q.Run(ctx, func([]int) { t.Error("served after the end") })
 	want(t, q.Stop(), 1)
-	if q.Put(2) {
+	if q.Put("", 2) {
 		t.Error("a stopped queue took a request")
 	}
 }

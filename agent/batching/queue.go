@@ -14,32 +14,51 @@ import (
 // gatherFor is how long a batch waits at most for requests that were announced.
 const gatherFor = 50 * time.Millisecond
 
-// Queue holds waiting requests. A worker takes all of them, up to a batch, so batches grow under load and add no delay
-// otherwise. It is safe for concurrent use.
+// Queue holds waiting requests in lanes. A worker takes all of one lane's requests, up to a batch, so batches grow
+// under load and add no delay otherwise. Each lane has its own workers, so a slow request never delays one in another
+// lane. It is safe for concurrent use.
 type Queue[T any] struct {
 	size, workers int
 	wake          retry.Signal
 
 	mu      sync.Mutex
-	waiting []T
+	waiting map[string]*line[T] // by lane, if it has requests
+	serving map[string]int      // how many batches are under way, by lane
 	coming  int
 	stopped bool
 }
 
-// NewQueue returns a queue for batches of at most size requests, of which at most workers are served at once.
-func NewQueue[T any](size, workers int) *Queue[T] {
-	return &Queue[T]{size: size, workers: workers, wake: retry.NewSignal()}
+// line holds the requests that wait in one lane.
+type line[T any] struct {
+	requests []T
+	due      time.Time // when the next batch stops waiting for announced requests; zero: it has not begun to wait
 }
 
-// Put adds a request. It returns false after Stop.
-func (q *Queue[T]) Put(r T) bool {
+// NewQueue returns a queue for batches of at most size requests. At most workers batches of a lane are served at once.
+func NewQueue[T any](size, workers int) *Queue[T] {
+	return &Queue[T]{
+		size: size, workers: workers, wake: retry.NewSignal(),
+		waiting: map[string]*line[T]{}, serving: map[string]int{},
+	}
+}
+
+// Put adds a request to a lane. It returns false after Stop.
+func (q *Queue[T]) Put(lane string, r T) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.stopped {
 		return false
 	}
-	q.waiting = append(q.waiting, r)
-	q.wake.Notify()
+
+	l := q.waiting[lane]
+	if l == nil {
+		l = new(line[T])
+		q.waiting[lane] = l
+	}
+	l.requests = append(l.requests, r)
+	if q.serving[lane] < q.workers {
+		q.wake.Notify()
+	}
 	return true
 }
 
@@ -52,76 +71,92 @@ func (q *Queue[T]) Expect(n int) {
 	}
 }
 
-// Crowded reports whether more requests wait than a batch takes.
+// Crowded reports whether more requests wait in a lane than a batch takes.
 func (q *Queue[T]) Crowded() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return len(q.waiting) > q.size
+	for _, l := range q.waiting {
+		if len(l.requests) > q.size {
+			return true
+		}
+	}
+	return false
 }
 
 // Run serves batches until ctx ends, and waits for those under way.
 func (q *Queue[T]) Run(ctx context.Context, serve func([]T)) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	busy := make(chan struct{}, q.workers)
-	for {
-		select {
-		case busy <- struct{}{}:
-		case <-ctx.Done():
-			return
+	for ctx.Err() == nil {
+		if lane, batch := q.take(); batch != nil {
+			wg.Go(func() {
+				defer q.release(lane)
+				serve(batch)
+			})
+			continue
 		}
-		batch := q.gather(ctx)
-		if batch == nil {
-			return
-		}
-		wg.Go(func() {
-			defer func() { <-busy }()
-			serve(batch)
-		})
-	}
-}
 
-// gather waits for the next batch; nil: ctx has ended.
-func (q *Queue[T]) gather(ctx context.Context) []T {
-	var enough <-chan time.Time
-	for patient := true; ctx.Err() == nil; {
-		batch, begun := q.take(patient)
-		if batch != nil {
-			return batch
-		}
-		if begun && enough == nil {
-			enough = time.After(gatherFor)
-		}
 		select {
 		case <-ctx.Done():
 		case <-q.wake:
-		case <-enough:
-			patient = false
 		}
 	}
-	return nil
 }
 
-// take returns a batch, unless there is none or patient is set and it will grow.
-func (q *Queue[T]) take(patient bool) (batch []T, begun bool) {
+// take returns the next batch of a lane that has a free worker, and occupies that worker. It returns nil if there is
+// no batch, or only one that will grow.
+func (q *Queue[T]) take() (lane string, batch []T) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	n := min(len(q.waiting), q.size)
-	if n == 0 || patient && n < q.size && q.coming > 0 {
-		return nil, n > 0
+	for lane, l := range q.waiting {
+		if q.serving[lane] == q.workers || q.gathers(l) {
+			continue
+		}
+
+		n := min(len(l.requests), q.size)
+		batch = slices.Clone(l.requests[:n])
+		l.requests, l.due = slices.Delete(l.requests, 0, n), time.Time{}
+		if len(l.requests) == 0 {
+			delete(q.waiting, lane)
+		}
+		q.serving[lane]++
+		return lane, batch
 	}
-	batch = slices.Clone(q.waiting[:n])
-	if q.waiting = slices.Delete(q.waiting, 0, n); len(q.waiting) == 0 {
-		q.waiting = nil // a burst's array is not kept
+	return "", nil
+}
+
+// gathers reports whether a line's next batch waits for announced requests. The caller holds mu.
+func (q *Queue[T]) gathers(l *line[T]) bool {
+	if q.coming <= 0 || len(l.requests) >= q.size {
+		return false
 	}
-	return batch, true
+	if l.due.IsZero() {
+		l.due = time.Now().Add(gatherFor)
+		time.AfterFunc(gatherFor, q.wake.Notify)
+	}
+	return time.Now().Before(l.due)
+}
+
+// release frees a worker of a lane.
+func (q *Queue[T]) release(lane string) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.serving[lane]--
+	if q.serving[lane] == 0 {
+		delete(q.serving, lane)
+	}
+	if q.waiting[lane] != nil {
+		q.wake.Notify()
+	}
 }
 
 // Stop refuses further requests, and returns those that wait.
-func (q *Queue[T]) Stop() []T {
+func (q *Queue[T]) Stop() (requests []T) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	out := q.waiting
+	for _, l := range q.waiting {
+		requests = append(requests, l.requests...)
+	}
 	q.waiting, q.stopped = nil, true
-	return out
+	return requests
 }

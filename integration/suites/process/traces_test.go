@@ -188,8 +188,8 @@ func TestTraces(t *testing.T) {
 
 	asPod("fetch", "jwt", "--audience", "reports")
 	c.await(w, "a JWT-SVID's walk", func(tree string) bool {
-		return strings.Contains(tree, "/IssueJWT\n      member.admit") &&
-			strings.Contains(tree, "\n      member.record\n      member.sign\n  agent.verify\n  agent.send\n")
+		return strings.Contains(tree, "/IssueJWT\n          member.admit") &&
+			strings.Contains(tree, " member.record\n          member.sign\n      agent.verify\n  agent.send\n")
 	})
 
 	// This process has no entry. It sends a traceparent of its own.

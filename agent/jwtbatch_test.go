@@ -1,0 +1,132 @@
+package agent
+
+import (
+	"errors"
+	"fmt"
+	"sync"
+	"testing"
+	"testing/synctest"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/spiffe/go-spiffe/v2/svid/jwtsvid"
+
+	"countersign.io/countersign/attestor"
+	"countersign.io/countersign/identity"
+)
+
+// jwtCallers asks for JWT-SVIDs, each for a new audience, while the member holds its responses back.
+type jwtCallers struct {
+	t       *testing.T
+	a       *running
+	m       *member
+	release func()
+	asked   int
+	wg      sync.WaitGroup
+}
+
+// newJWTCallers returns an agent at which the workload "web" has all of its workers waiting for the member.
+func newJWTCallers(t *testing.T) *jwtCallers {
+	c := newCluster(t)
+	x := &jwtCallers{t: t, m: c.memoryMember("a")}
+	c.grant("web", web())
+	c.grant("db", web())
+	x.a = run(t, c.config())
+	current(t, x.a.Agent, caller("web"))
+	current(t, x.a.Agent, caller("db"))
+
+	x.release = x.m.holdResponses()
+	for range jwtWorkers {
+		x.ask(caller("web"), spiffeid.ID{}, nil)
+	}
+	return x
+}
+
+func (x *jwtCallers) ask(who attestor.Func, id spiffeid.ID, want error) {
+	x.asked++
+	audience := []string{fmt.Sprint("audience", x.asked)}
+	x.wg.Go(func() {
+		got, err := x.a.FetchJWT(x.t.Context(), who, audience, id)
+		if err == nil {
+			_, err = jwtsvid.ParseInsecure(got[0].Token, audience)
+		}
+		if !errors.Is(err, want) {
+			x.t.Errorf("%s: got the error %v, want %v", audience, err, want)
+		}
+	})
+	synctest.Wait()
+}
+
+func (x *jwtCallers) wantCalls(want int) {
+	x.t.Helper()
+	var got int
+	x.m.c.locked(func() { got = x.m.c.jwts })
+	if got != want {
+		x.t.Errorf("the member has got %d calls, want %d", got, want)
+	}
+}
+
+func TestJWTRequestsShareACall(t *testing.T) {
+	const waiting = 10
+	for name, row := range map[string]struct {
+		change func(*member)
+		want   error
+		calls  int
+	}{
+		"all are answered":           {func(*member) {}, nil, 1},
+		"only the first is answered": {func(m *member) { m.set(func() { m.onlyFirst = true }) }, nil, waiting},
+		"the workload is denied":     {func(m *member) { failWeb(identity.ErrDenied, m) }, identity.ErrDenied, 1},
+		"the agent is over its limit": {
+			func(m *member) { failWeb(identity.ErrExhausted, m) }, identity.ErrUnavailable, 1,
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				x := newJWTCallers(t)
+				row.change(x.m)
+				for range waiting {
+					x.ask(caller("web"), spiffeid.ID{}, row.want)
+				}
+				x.wantCalls(jwtWorkers)
+
+				x.release()
+				x.wg.Wait()
+				x.wantCalls(jwtWorkers + row.calls)
+			})
+		})
+	}
+}
+
+func TestJWTRequestsOfOthersNeitherWaitNorFail(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		x := newJWTCallers(t)
+		x.ask(caller("web"), spiffeid.ID{}, nil)
+		x.ask(caller("db"), spiffeid.ID{}, nil)
+		x.ask(caller("web"), spiffeid.RequireFromString("spiffe://example.org/other"), identity.ErrDenied)
+		x.wantCalls(jwtWorkers + 2)
+
+		_, err := x.a.FetchJWT(t.Context(), caller("web"), []string{"\xff"}, spiffeid.ID{})
+		if !errors.Is(err, identity.ErrInvalid) {
+			t.Errorf("an audience that is not UTF-8: got the error %v, want %v", err, identity.ErrInvalid)
+		}
+		x.release()
+		x.wg.Wait()
+	})
+}
+
+func TestWaitingJWTRequestsEndWithTheAgent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		x := &jwtCallers{t: t, m: c.memoryMember("a")}
+		c.grant("web", web())
+		x.a = run(t, c.config())
+		current(t, x.a.Agent, caller("web"))
+		defer x.m.holdResponses()()
+
+		for range jwtWorkers {
+			x.ask(caller("web"), spiffeid.ID{}, identity.ErrUnavailable)
+		}
+		x.ask(caller("web"), spiffeid.ID{}, errStopping)
+		x.a.halt()
+		x.wg.Wait()
+	})
+}
