@@ -1,8 +1,8 @@
 package audit
 
 import (
-	"bytes"
-	"encoding/json"
+	"encoding/json/jsontext"
+	"encoding/json/v2"
 	"slices"
 	"time"
 )
@@ -130,14 +130,13 @@ func (d Details) Get(key string) string {
 	return ""
 }
 
-// UnmarshalJSON decodes the JSON object that holds a record's details.
-func (d *Details) UnmarshalJSON(raw []byte) error {
+// UnmarshalJSONFrom decodes the JSON object that holds a record's details.
+func (d *Details) UnmarshalJSONFrom(dec *jsontext.Decoder) error {
 	var m map[string]string
-	dec := json.NewDecoder(bytes.NewReader(raw))
-	if err := dec.Decode(&m); err != nil {
+	if err := json.UnmarshalDecode(dec, &m); err != nil {
 		return err
 	}
-	*d = nil
+	*d = slices.Grow(Details(nil), len(m))
 	for k, v := range m {
 		*d = append(*d, Detail{k, v})
 	}

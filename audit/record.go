@@ -4,10 +4,10 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"encoding/hex"
-	"encoding/json"
+	"encoding/json/jsontext"
+	"encoding/json/v2"
 	"errors"
 	"fmt"
-	"io"
 	"math"
 	"strconv"
 
@@ -22,22 +22,18 @@ func Parse(line []byte) (*Record, error) {
 		return nil, fmt.Errorf("%w: the line is too long for an audit record (%d bytes, must be less than %d)",
 			identity.ErrInvalid, len(line), MaxLine)
 	}
-	var v struct {
-		Version int `json:"v"`
-	}
-	dec := json.NewDecoder(bytes.NewReader(line))
-	dec.DisallowUnknownFields()
+
+	// The comparison at the end rejects duplicate and unknown names, so the decoder need not look for them.
 	var r Record
-	if err := dec.Decode(&r); err != nil {
+	if err := json.Unmarshal(line, &r, jsontext.AllowDuplicateNames(true)); err != nil {
+		var v struct {
+			Version int `json:"v"`
+		}
 		if json.Unmarshal(line, &v) == nil && v.Version > Version {
 			return nil, fmt.Errorf("%w: the audit record has format %d, but this release only reads format %d. Use "+
 				"the release that wrote it, or a newer one", identity.ErrInvalid, v.Version, Version)
 		}
 		return nil, fmt.Errorf("%w: the line is not an audit record: %v", identity.ErrInvalid, err)
-	}
-	if _, err := dec.Token(); !errors.Is(err, io.EOF) {
-		return nil, fmt.Errorf("%w: the audit log was altered or damaged. The line has extra data after the audit "+
-			"record", identity.ErrInvalid)
 	}
 	if r.Version != Version {
 		return nil, fmt.Errorf("%w: the audit record has format %d, but this release only reads format %d. Use the "+
