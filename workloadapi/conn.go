@@ -119,8 +119,8 @@ type conn struct {
 	private *Private // the private socket that accepted it; nil: the public socket
 	holder  holder   // guarded by admission.mu
 
-	// debt is the work caused since the last Read, or by connecting. Owned by the goroutine that reads, which is the
-	// one that taps calls too.
+	// debt is the work that has not been charged yet. Owned by the goroutine that reads, which is the one that taps
+	// calls too.
 	debt int
 	// credit is how much of the coming work is discounted: see Server.Discount.
 	credit atomic.Int64
@@ -140,7 +140,12 @@ type conn struct {
 // memory, and gives the client no error to handle: its own socket just fills up.
 func (c *conn) Read(b []byte) (int, error) {
 	n, err := c.UnixConn.Read(b)
-	wait := c.server.admit.chargeWork(c, c.discounted(c.debt+workOfRead+n/bytesPerWork))
+	c.debt += workOfRead + n/bytesPerWork
+	if c.debt < minCharge {
+		return n, err
+	}
+
+	wait := c.server.admit.chargeWork(c, c.discounted(c.debt))
 	c.debt = 0
 	if wait <= 0 {
 		return n, err

@@ -656,9 +656,7 @@ func TestSlowedConnectionsCountAgainstTheQuota(t *testing.T) {
 	served := f.victim()
 	f.source.set("busy", f.d.update(f.d.svid("/busy", "")))
 	f.stopRefill("busy")
-	f.server.admit.mu.Lock()
-	f.server.admit.accounts["test:busy"].work.ReserveN(time.Now(), rate*workPerCall)
-	f.server.admit.mu.Unlock()
+	f.spend("busy", rate)
 
 	must(f.dial("busy")).Close()
 	for range quota - 1 {
@@ -676,6 +674,28 @@ func TestSlowedConnectionsCountAgainstTheQuota(t *testing.T) {
 	}
 	_, err := f.client("busy").FetchJWTSVID(f.ctx(), &workload.JWTSVIDRequest{Audience: []string{"test"}})
 	wantCode(t, err, codes.Unavailable)
+}
+
+// A connection that has been served does not wait again to learn that its client has left. Otherwise a slowed caller
+// would reach its quota with fewer than half as many open connections.
+func TestServedConnectionOfSlowedCallerEndsAtOnce(t *testing.T) {
+	const rate = 1000
+	f := start(t, withLimits(Limits{CallsPerSecond: rate}))
+	f.stopRefill("web")
+	cc := f.conn("web")
+	stream := must(workload.NewSpiffeWorkloadAPIClient(cc).FetchX509SVID(f.ctx(), &workload.X509SVIDRequest{}))
+	must(stream.Recv())
+
+	f.spend("web", rate)
+	cc.Close()
+	eventually(t, "the connection is released", func() bool { return f.held("web") == [kinds]int{} })
+}
+
+// spend takes the price of so many calls from the caller's token bucket.
+func (f *fixture) spend(name string, calls int) {
+	f.server.admit.mu.Lock()
+	defer f.server.admit.mu.Unlock()
+	f.server.admit.accounts["test:"+name].work.ReserveN(time.Now(), calls*workPerCall)
 }
 
 // tokens returns how many calls the caller's token bucket still allows.
@@ -759,12 +779,12 @@ func TestRefusalsAreSlowedDown(t *testing.T) {
 	served := f.victim()
 	client := f.client("early")
 	begin := time.Now()
-	for range 6 {
+	for range 10 {
 		_, err := client.FetchJWTSVID(f.ctx(), &workload.JWTSVIDRequest{Audience: []string{"test"}})
 		wantCode(t, err, codes.PermissionDenied)
 	}
 	if took := time.Since(begin); took < time.Second {
-		t.Errorf("6 refusals that cost 300 calls at 100 a second, 100 at once, took %v", took)
+		t.Errorf("10 refusals that cost 500 calls at 100 a second, 100 at once, took %v", took)
 	}
 	served()
 	f.source.set("early", f.d.update(f.d.svid("/early", "")))

@@ -65,6 +65,10 @@ const (
 	// Unlike an identity, a refusal is not cached, so each one can make a member verify evidence. A burst covers 80
 	// refusals, so a workload that asks before its identity exists is not slowed.
 	workOfRefusal = 50 * workPerCall
+	// minCharge is how much work a connection collects before it pays and waits. If every read waited, a slowed
+	// caller's closed connections would fill its quota while they wait to read that the client has left. workOfConn
+	// must be larger, so that the first read waits, and covers what is unpaid at the end.
+	minCharge = 4 * workPerCall
 
 	// reserved is how many connections and streams a private socket may have, however many the others hold.
 	reserved = 8
