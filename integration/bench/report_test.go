@@ -192,6 +192,7 @@ func TestNoMoonshotIsClaimedThatNothingChecked(t *testing.T) {
 	for want, c := range map[string]check{
 		"meets": {got: 1, bar: 2}, "meets, moonshot too": {got: 1, bar: 3, moonshot: 2},
 		"SHORT": {got: 4, best: 3, bar: 2}, "within the spread of its bar": {got: 3, best: 2, bar: 2}, "no bar": {},
+		"SHORT of its moonshot": {got: 3, moonshot: 2},
 	} {
 		if got := (&result{checks: []check{c}}).verdict(); got != want {
 			t.Errorf("%+v: %q, want %q", c, got, want)

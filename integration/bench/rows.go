@@ -152,7 +152,7 @@ func (b *bench) result(key string) *result {
 	return r
 }
 
-// verdict is short: a row meets its bar when every figure of it does.
+// verdict is short: a row meets its bar when every figure of it does. A row without a bar is judged by its moonshot.
 func (r *result) verdict() string {
 	switch {
 	case r == nil:
@@ -181,6 +181,9 @@ func (r *result) verdict() string {
 	}
 	if moon {
 		return "meets, moonshot too"
+	}
+	if !slices.ContainsFunc(r.checks, func(c check) bool { return c.bar != 0 }) {
+		return "SHORT of its moonshot"
 	}
 	return "meets"
 }
