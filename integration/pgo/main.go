@@ -19,7 +19,8 @@ import (
 const target = "cmd/release.pgo"
 
 // rows are the benchmarks that make the load.
-const rows = `^(x509-batch|x509-single|jwt|cached-x509|cached-jwt|commits|proxy-(connection|round-trip|http|grpc))$`
+const rows = `^(x509-batch|x509-single|jwt|cached-x509|cached-jwt|socket-.*|commits|` +
+	`proxy-(connection|round-trip|http|grpc))$`
 
 // profiler becomes a file of each program's package main. It writes a profile every two seconds, because the
 // benchmarks kill their processes. The verb takes the folder.
