@@ -99,7 +99,7 @@ func (a *Answers) Run(ctx context.Context, stdin io.Reader, out, stderr io.Write
 	a.warnOfOldIdentity(stderr)
 	if a.Start {
 		err = a.start(ctx, out, stderr)
-	} else if !a.found.joined {
+	} else if !a.found.joined && a.Role != RoleRestore { // the restore's own steps say when to start
 		a.adviseStart(out)
 	}
 	if err == nil {
