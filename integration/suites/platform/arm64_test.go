@@ -88,9 +88,10 @@ func (m machine) checkProxy() {
 }
 
 // compileTests builds a package's tests for another platform, and copies its directory beside them for the test data.
-func compileTests(t *testing.T, pkg, program, platform string) {
+func compileTests(t *testing.T, pkg, program, platform string, flags ...string) {
 	must(t, os.CopyFS(filepath.Dir(program), os.DirFS("../"+pkg)))
 	compile := exec.Command("go", "test", "-c", "-o", program, "../"+pkg)
+	compile.Args = append(compile.Args, flags...)
 	compile.Env = append(os.Environ(), platform, "CGO_ENABLED=0")
 	must(t, harness.RunBuild(compile))
 }
