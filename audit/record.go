@@ -23,9 +23,11 @@ func Parse(line []byte) (*Record, error) {
 			identity.ErrInvalid, len(line), MaxLine)
 	}
 
-	// The comparison at the end rejects duplicate and unknown names, so the decoder need not look for them.
+	// The comparison at the end rejects duplicate names, so the decoder need not look for them. It does look for
+	// unknown names, or a line of another program's log would be reported as a record in another format.
 	var r Record
-	if err := json.Unmarshal(line, &r, jsontext.AllowDuplicateNames(true)); err != nil {
+	err := json.Unmarshal(line, &r, jsontext.AllowDuplicateNames(true), json.RejectUnknownMembers(true))
+	if err != nil {
 		var v struct {
 			Version int `json:"v"`
 		}

@@ -118,6 +118,10 @@ func TestParseRefuses(t *testing.T) {
 		"twice":         strings.Replace(good, `"outcome":"ok"`, `"outcome":"refused","outcome":"ok"`, 1),
 		"an escape":     strings.Replace(good, `"ok"`, `"\u006fk"`, 1),
 		"more behind":   good + "{}",
+		"null":          strings.Replace(good, `{"a":"1","b":"2"}`, `null`, 1),
+		"a null detail": strings.Replace(good, `"b":"2"`, `"b":null`, 1),
+		"detail twice":  strings.Replace(good, `"b":"2"`, `"b":"1","b":"2"`, 1),
+		"not UTF-8":     strings.Replace(good, `"b":"2"`, "\"b\":\"\xff\"", 1),
 		"cut":           good[:len(good)-1],
 		"a short hash":  strings.Replace(good, `"prev":"00`, `"prev":"0`, 1),
 		"details order": strings.Replace(good, `{"a":"1","b":"2"}`, `{"b":"2","a":"1"}`, 1),
@@ -133,6 +137,10 @@ func TestParseRefuses(t *testing.T) {
 	if _, err := Parse([]byte(strings.Replace(good, `"v":1`, `"v":2,"new":3`, 1))); err == nil ||
 		!strings.Contains(err.Error(), "format 2") {
 		t.Errorf("a newer format: %v", err)
+	}
+	if _, err := Parse([]byte(`{"level":"INFO","msg":"started"}`)); err == nil ||
+		!strings.Contains(err.Error(), "not an audit record") {
+		t.Errorf("a line of another log: got the error %v, want one that says that it is not an audit record", err)
 	}
 }
 
