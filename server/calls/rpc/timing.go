@@ -89,7 +89,11 @@ func (s *Server) timeCall(a *callRecord, who Caller, method string, start time.T
 		s.timed(WorkX509, codeOf(err), time.Since(start), a.request)
 	case workloadv1.Workload_IssueJWT_FullMethodName:
 		batch, _ := req.(*workloadv1.IssueJWTRequest)
-		s.timeEach(a, who, WorkJWT, 1+len(batch.GetMore()), time.Since(start), err)
+		more := len(batch.GetMore())
+		if answer, _ := resp.(*workloadv1.IssueJWTResponse); err == nil {
+			more = len(answer.GetMore()) // the agent repeats the others, and they are counted then
+		}
+		s.timeEach(a, who, WorkJWT, 1+more, time.Since(start), err)
 	case adminv1.Mint_MintJWT_FullMethodName:
 		s.timed(WorkJWT, codeOf(err), time.Since(start), a.request)
 	case nodev1.Node_Renew_FullMethodName:

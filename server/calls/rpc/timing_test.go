@@ -49,13 +49,22 @@ func TestBatchIsTimedByRequest(t *testing.T) {
 
 func TestJWTBatchIsTimedByRequest(t *testing.T) {
 	req := &workloadv1.IssueJWTRequest{More: make([]*workloadv1.IssueJWTRequest_More, 2)}
-	for who, want := range map[Kind][]Work{Agent: {WorkJWT, WorkJWT, WorkJWT}, Guest: {WorkJWT}} {
+	resp := &workloadv1.IssueJWTResponse{More: make([]*workloadv1.IssueJWTResponse_More, 1)}
+	for name, c := range map[string]struct {
+		who  Kind
+		err  error
+		want []Work
+	}{
+		"two of three are answered": {Agent, nil, []Work{WorkJWT, WorkJWT}},
+		"denied":                    {Agent, identity.ErrDenied, []Work{WorkJWT, WorkJWT, WorkJWT}},
+		"a stranger's batch":        {Guest, identity.ErrInvalid, []Work{WorkJWT}},
+	} {
 		var got []Work
 		s := &Server{cfg: Config{Timer: func(w Work, _ Result, _ time.Duration, _ string) { got = append(got, w) }}}
-		s.timeCall(&callRecord{}, Caller{Kind: who}, workloadv1.Workload_IssueJWT_FullMethodName,
-			time.Now(), req, nil, identity.ErrInvalid)
-		if !slices.Equal(got, want) {
-			t.Errorf("%s: got %v, want %v", who, got, want)
+		s.timeCall(&callRecord{}, Caller{Kind: c.who}, workloadv1.Workload_IssueJWT_FullMethodName,
+			time.Now(), req, resp, c.err)
+		if !slices.Equal(got, c.want) {
+			t.Errorf("%s: got %v, want %v", name, got, c.want)
 		}
 	}
 }
