@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"sync"
@@ -110,6 +111,34 @@ func TestJWTRequestsOfOthersNeitherWaitNorFail(t *testing.T) {
 		}
 		x.release()
 		x.wg.Wait()
+	})
+}
+
+func TestCallerThatLeavesFailsNoOtherJWTRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		x := newJWTCallers(t)
+		ctx, leave := context.WithCancel(t.Context())
+		x.wg.Go(func() {
+			_, err := x.a.FetchJWT(ctx, caller("web"), []string{"first"}, spiffeid.ID{})
+			if !errors.Is(err, context.Canceled) {
+				t.Errorf("the caller that left: got the error %v, want %v", err, context.Canceled)
+			}
+		})
+		synctest.Wait()
+		x.ask(caller("web"), spiffeid.ID{}, nil)
+
+		// The caller leaves while the member has the batch that begins with its request.
+		releaseWorkers := x.release
+		releaseBatch := x.m.holdResponses()
+		releaseWorkers()
+		synctest.Wait()
+		x.wantCalls(jwtWorkers + 1)
+		leave()
+		synctest.Wait()
+
+		releaseBatch()
+		x.wg.Wait()
+		x.wantCalls(jwtWorkers + 1)
 	})
 }
 

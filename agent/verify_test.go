@@ -4,6 +4,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -63,11 +64,17 @@ func TestWhichJWTsTheAgentPassesOn(t *testing.T) {
 			"not valid yet":        edited("JWT", "nbf", later),
 			"issued in the future": edited("JWT", "iat", later),
 			"a malformed claim":    edited("JWT", "nbf", "soon"),
+			"a jti that is a list": edited("JWT", "jti", []string{"1"}),
 			"another ID":           {{SpiffeId: id + "2", Token: ca.Token(id+"2", audience, time.Hour)}},
 		} {
 			if _, err := verify(svids...); !errors.Is(err, fault.ErrBadResponse) {
 				t.Errorf("%s: got the error %v, want %v", name, err, fault.ErrBadResponse)
 			}
+		}
+
+		_, err = verify(&workloadv1.JWTSVID{SpiffeId: id, Token: agenttest.NewCA().Token(id, audience, time.Hour)})
+		if err == nil || !strings.Contains(err.Error(), "not in the bundle") {
+			t.Errorf("another authority's token: got the error %v, want one that says that the key is unknown", err)
 		}
 	})
 }

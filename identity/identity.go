@@ -26,7 +26,7 @@ const (
 	MaxHintBytes      = 1024 // SPIFFE Workload API section 8
 	MaxAudiences      = 32
 	MaxAudienceBytes  = 512
-	MaxBatch          = 50 // X.509 requests in one call
+	MaxBatch          = 50 // requests for X.509-SVIDs or JWT-SVIDs in one call
 	MaxCheckedPeers   = 25 // SPIFFE IDs in one call of CheckPeers
 	MaxX509TTL        = 24 * time.Hour
 	MaxJWTTL          = 24 * time.Hour

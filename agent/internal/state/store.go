@@ -36,7 +36,7 @@ type StoreConfig struct {
 	Compromised *distrust.List
 	// Own returns the agent's own SVID, or nil.
 	Own func() *trust.AgentSVID
-	// Busy reports whether many pods wait for their first SVID. Their files are then written a little later.
+	// Busy reports whether many workloads wait for their first SVID. Their files are then written a little later.
 	Busy func() bool
 	// SawRevision receives the entry revision of each restored SVID, with the sequence of the bundle.
 	SawRevision func(revision, sequence uint64)
