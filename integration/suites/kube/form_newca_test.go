@@ -14,8 +14,11 @@ import (
 // domain. That is what deleting the members' namespace leaves behind.
 func TestFormBesideAnEarlierBundle(t *testing.T) {
 	t.Parallel()
-	k := harness.NewKubeAPI(t, "--feature-gates=ClusterTrustBundle=true",
-		"--runtime-config=certificates.k8s.io/v1beta1=true")
+	api := "certificates.k8s.io/v1"
+	if isKubernetes134() {
+		api = "certificates.k8s.io/v1beta1"
+	}
+	k := harness.NewKubeAPI(t, "--feature-gates=ClusterTrustBundle=true", "--runtime-config="+api+"=true")
 	m := k.Terminal()
 	f := newFormed(t, k, 1)
 	m.OK("kubectl create clusterrole bundles --verb=list --resource=clustertrustbundles && " +
@@ -26,8 +29,8 @@ func TestFormBesideAnEarlierBundle(t *testing.T) {
 	annotate := func(object, trustDomain string) {
 		m.OK("kubectl annotate --overwrite " + object + " countersign.io/trust-domain=" + trustDomain)
 	}
-	m.OK(fmt.Sprintf(`kubectl create -f - <<< '{apiVersion: certificates.k8s.io/v1beta1, kind: ClusterTrustBundle, `+
-		`metadata: {name: old}, spec: {trustBundle: %q}}'`, strings.TrimSpace(m.OK("cat old.pem"))+"\n"))
+	m.OK(fmt.Sprintf(`kubectl create -f - <<< '{apiVersion: %s, kind: ClusterTrustBundle, `+
+		`metadata: {name: old}, spec: {trustBundle: %q}}'`, api, strings.TrimSpace(m.OK("cat old.pem"))+"\n"))
 	m.OK("kubectl create configmap -n default countersign-bundle")
 	const bundle, copied = "clustertrustbundle old", "configmap -n default countersign-bundle"
 	annotate(bundle, harness.TrustDomain)

@@ -19,15 +19,15 @@ import (
 	"countersign.io/countersign/integration/node"
 )
 
-// hasAlphaCertificates reports whether the tests use Kubernetes 1.34, which has the first version of pod certificates.
-func hasAlphaCertificates() bool {
+// isKubernetes134 reports whether the tests use Kubernetes 1.34. They use 1.37 otherwise.
+func isKubernetes134() bool {
 	version, _ := exec.Command(cluster.Tool("kubernetes/bin/kubelet"), "--version").Output()
 	return strings.Contains(string(version), "v1.34.")
 }
 
 // withPodCertificates turns on what Kubernetes 1.34 has behind feature gates. 1.37 needs nothing.
 func withPodCertificates(c *node.Config) {
-	if hasAlphaCertificates() {
+	if isKubernetes134() {
 		const gates = "--feature-gates=PodCertificateRequest=true,ClusterTrustBundle=true," +
 			"ClusterTrustBundleProjection=true"
 		c.KubeletFlags = []string{gates}
@@ -45,7 +45,7 @@ func TestFromTheKubelet(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Run("containers", func(t *testing.T) { podContainers(kubeletPlay(ctx, t, s)) })
-	if !hasAlphaCertificates() {
+	if !isKubernetes134() {
 		t.Run("annotation", func(t *testing.T) { podChoosesItsID(kubeletPlay(ctx, t, s)) })
 	}
 	t.Run("certificates", func(t *testing.T) { podCertificates(kubeletPlay(ctx, t, s)) })
