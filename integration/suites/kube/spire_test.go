@@ -104,7 +104,7 @@ spec: {attachRequired: false, podInfoOnMount: true, fsGroupPolicy: None, volumeL
 	web := spirePod(p, "web")
 	p.Apply(web)
 	p.Event("web", "FailedMount", "must have tokenRequests")
-	m.OK(documented(t, spireGuide, "kubectl patch csidriver"))
+	patchSPIREDriver(m)
 	running := p.Start("web", web)
 	running.Identity()
 
@@ -132,6 +132,20 @@ spec: {attachRequired: false, podInfoOnMount: true, fsGroupPolicy: None, volumeL
 	label("=")
 	running.Until("an SVID from the next agent", seen, func(g harness.Glimpse) bool { return g.Event == "svid" })
 	m.OK("timeout 2m kubectl delete pod -n shop web")
+}
+
+// patchSPIREDriver runs the guide's patch, and accepts only the warning that the guide announces.
+func patchSPIREDriver(m *harness.Terminal) {
+	m.T.Helper()
+	want := ""
+	if isKubernetes134() {
+		want = `Warning: unknown field "spec.serviceAccountTokenInSecrets"`
+	}
+
+	_, warnings, err := m.Run(documented(m.T, spireGuide, "kubectl patch csidriver"))
+	if err != nil || strings.TrimSpace(warnings) != want {
+		m.T.Fatalf("patching the CSIDriver: error = %v, warnings = %q, want no error and %q", err, warnings, want)
+	}
 }
 
 // helmFindsClass: without spire.className, Helm takes the resources' class, unless they have several.
