@@ -14,19 +14,15 @@ import (
 	"countersign.io/countersign/integration/internal/harness"
 )
 
-// emulatedTests selects the unit tests that run under qemu-user, by package. Of the two largest packages, it has only
-// tests that reach their system calls. docs/dev/RELEASING.md lists what the emulator cannot run.
-var emulatedTests = map[string]string{
-	"internal/durable":                 ".",
-	"internal/network/nameservice":     ".",
-	"workloadapi/csi":                  ".",
-	"workloadapi/files":                ".",
-	"workloadapi/internal/generations": ".",
-
-	"audit": "^Test(FullDisk|ReserveTakesRecordsOfAnyTime|Syslog)$",
-	"mesh/proxy": "^Test(AlarmFollows|AllSocketsWatch|BusyProgram|ProgramThatOnlyWrites|PodDoesNotSee|HalfClose|" +
-		"RecordsInPieces|FailureIsNoCleanEnd|OutOfFiles|DialledWithout|DialledInTheMesh|GRPC|WebSocket)",
+// emulatedPackages make system calls of their own. mesh/capture is missing, because qemu-user has no netlink sockets
+// for nftables.
+var emulatedPackages = []string{
+	"audit", "internal/durable", "internal/network/nameservice", "mesh/proxy", "workloadapi/csi", "workloadapi/files",
+	"workloadapi/internal/generations",
 }
+
+// notEmulated matches the tests that need the socket options TCP_INFO and IP_MINTTL, which qemu-user does not pass on.
+const notEmulated = "^(TestLostPeerTimesOutAndSlowReaderDoesNot|TestPeerAckedIgnoresOnlyTheFIN)$"
 
 // TestArm64SystemCalls runs unit tests for arm64 under qemu-user, which passes their system calls to this kernel.
 func TestArm64SystemCalls(t *testing.T) {
@@ -35,11 +31,11 @@ func TestArm64SystemCalls(t *testing.T) {
 	tags, err := cluster.BuildTags("..", "quick")
 	must(t, err)
 
-	for pkg, tests := range emulatedTests {
+	for _, pkg := range emulatedPackages {
 		t.Run(pkg, func(t *testing.T) {
 			program := filepath.Join(t.TempDir(), "unit.test")
 			compileTests(t, pkg, program, "GOARCH=arm64", "-tags="+tags, "-ldflags=-w")
-			cmd := emulated(t, program, "-test.v", "-test.timeout=20m", "-test.run="+tests)
+			cmd := emulated(t, program, "-test.v", "-test.timeout=20m", "-test.skip="+notEmulated)
 			cmd.Dir = "../" + pkg
 
 			raw, err := cmd.CombinedOutput()
