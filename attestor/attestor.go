@@ -177,7 +177,10 @@ type location struct {
 
 // locate locates the caller by the cgroups of its main thread. A main thread that exits while other threads live on
 // appears at the root of all version 1 hierarchies (cgroups(7)), so a pod's process could pass for a plain one. We
-// therefore read the exiting flag, which is never cleared, after the cgroups, and do not read the cgroups again.
+// therefore read the exiting flag after the cgroups, and do not read the cgroups again.
+//
+// The flag is not enough, because another thread can take the main thread's place by executing the same program. So
+// the root also has to be confirmed by the process's cpuset, which every container has and which exiting does not hide.
 func (a *Attestor) locate(p *Peer) (at location, err error) {
 	if at.cgroups, err = p.cgroups(); err != nil {
 		return location{}, err
@@ -185,7 +188,11 @@ func (a *Attestor) locate(p *Peer) (at location, err error) {
 	if at.main, err = p.mainThread(); err != nil {
 		return location{}, err
 	}
-	if at.main.exiting {
+	hidden, err := p.hidesCpuset(at.cgroups)
+	if err != nil {
+		return location{}, err
+	}
+	if at.main.exiting || hidden {
 		return location{}, fmt.Errorf("the main thread of process %d is exiting: %w", p.pid, ErrPeerChanged)
 	}
 

@@ -33,6 +33,8 @@ var (
 	isContainer = regexp.MustCompile(`^(?:cri-containerd-|containerd-|crio-|docker-|libpod-)?(` + containerID +
 		`)(?:\.scope)?$`)
 	isUnit = regexp.MustCompile(`^[a-zA-Z0-9:_.\\@-]+\.(?:service|scope)$`)
+
+	atCpusetRoot = regexp.MustCompile(`cpuset(?:,[^:]*)?:/\n`)
 )
 
 // CgroupsOf reads /proc/PID/cgroup without pinning the process, so the result may be that of a later owner of the PID.

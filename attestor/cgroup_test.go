@@ -287,6 +287,18 @@ func TestCgroupsOfExitingThread(t *testing.T) {
 			t.Errorf("flags %s: got %+v, %v", flags, got.Place, err)
 		}
 	}
+
+	// Another thread has taken the main thread's place after the cgroups were read, so the flag is clear.
+	writeFile(t, filepath.Join(dir, "task", "7", "stat"),
+		[]byte("7 (a) S 1 7 7 0 -1 0 1 2 3 4 5 6 7 8 20 0 1 0 9 10\n"))
+	writeFile(t, filepath.Join(dir, "cpuset"), []byte("/kubepods/pod"+podA+"\n"))
+	_, err = a.locate(p)
+	wantChanged(t, "the cpuset of a pod", err)
+	writeFile(t, filepath.Join(dir, "cpuset"), []byte("/\n"))
+	if _, err := a.locate(p); err != nil {
+		t.Errorf("a process that is at the root: %v", err)
+	}
+
 	writeFile(t, filepath.Join(dir, "task", "7", "stat"), []byte("7 (a) S 1"))
 	if _, err := a.locate(p); !errors.Is(err, identity.ErrUnavailable) {
 		t.Errorf("a stat without flags: got %v", err)

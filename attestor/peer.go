@@ -316,6 +316,22 @@ func (p *Peer) cgroups() ([]byte, error) {
 	return p.readFile("cgroup")
 }
 
+// hidesCpuset reports whether cgroups shows the process at the root of the version 1 hierarchy cpuset, although it is
+// not there.
+func (p *Peer) hidesCpuset(cgroups []byte) (bool, error) {
+	if !atCpusetRoot.Match(cgroups) {
+		return false, nil
+	}
+
+	p.mu.RLock()
+	defer p.mu.RUnlock()
+	cpuset, err := p.readFile("cpuset")
+	if errors.Is(err, ErrPeerChanged) { // the kernel lacks this file, or the process is gone, which Unchanged finds
+		return false, nil
+	}
+	return string(cpuset) != "/\n", err
+}
+
 // thread is what the stat file of a process's main thread shows.
 type thread struct {
 	process process
