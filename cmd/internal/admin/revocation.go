@@ -273,7 +273,8 @@ func enforcementRows(kind string, cutOff bool, r *adminv1.RevocationReport) (row
 			prose.Count(r.Agents, "agent", "agents"), prose.Count(r.Proxies, "proxy", "proxies"))
 	}
 
-	if served := prose.Count(r.ServedWorkloads, "workload gets", "workloads get"); r.ServedWorkloads > 0 && cutOff {
+	served := prose.Count(r.ServedWorkloads, "workload gets", "workloads get")
+	if r.ServedWorkloads > 0 && cutOff {
 		add("served by agents", "%s no new SVID for now", served)
 	} else if r.ServedWorkloads > 0 {
 		add("served by agents", "%s a new key and SVID automatically", served)

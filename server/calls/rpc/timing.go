@@ -90,7 +90,8 @@ func (s *Server) timeCall(a *callRecord, who Caller, method string, start time.T
 	case workloadv1.Workload_IssueJWT_FullMethodName:
 		batch, _ := req.(*workloadv1.IssueJWTRequest)
 		more := len(batch.GetMore())
-		if answer, _ := resp.(*workloadv1.IssueJWTResponse); err == nil {
+		if err == nil {
+			answer, _ := resp.(*workloadv1.IssueJWTResponse)
 			more = len(answer.GetMore()) // the agent repeats the others, and they are counted then
 		}
 		s.timeEach(a, who, WorkJWT, 1+more, time.Since(start), err)
