@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authority/livesvids"
+	"countersign.io/countersign/server/calls/authn/scope"
 )
 
 // served is the world's only agent. A workload's ID is its service account.
@@ -89,16 +90,43 @@ func TestSearchFindsAnIDThatOnlyAWorkloadHas(t *testing.T) {
 		if err != nil || len(resp.Gaps) != 1 || !strings.Contains(resp.Gaps[0], "m2") {
 			t.Fatalf("searching for %q gives %v, %v, want only the gap of m2, which is down", text, resp, err)
 		}
-		var found []string
-		for _, g := range resp.Groups {
-			for _, hit := range g.Hits {
-				found = append(found, hit.Name)
-			}
-		}
-		if got := strings.Join(found, " "); got != want {
+		if got := namesOfHits(resp); got != want {
 			t.Errorf("searching for %q finds %q, want %q", text, got, want)
 		}
 	}
+}
+
+func TestOtherTeamsIDsDoNotAffectAScopedSearch(t *testing.T) {
+	pods := []livesvids.Workload{podOf("1", "b/web", "x"), podOf("2", "d/web", "x")}
+	for i := range maxRows + 1 { // each of these groups fills a member's share
+		for _, prefix := range []string{"a/web-", "b-2/web-", "c/web-", "d/wea-web-", "e/web-"} {
+			pods = append(pods, podOf("3", fmt.Sprint(prefix, i), "x"))
+		}
+	}
+	w := newLiveWorld(t, pods...)
+	ctx := scope.With(t.Context(), scope.Set{
+		{IDs: []identity.Pattern{td + "/d/web"}}, {IDs: []identity.Pattern{td + "/b/*"}},
+	})
+
+	for text, want := range map[string]string{"web": td + "/b/web " + td + "/d/web", "web-": "", "absent": ""} {
+		resp, err := w.Search(ctx, &adminv1.SearchRequest{Text: text})
+		if err != nil || len(resp.Gaps) != 1 || !strings.Contains(resp.Gaps[0], "m2") {
+			t.Fatalf("searching for %q gives %v, %v, want only the gap of m2, which is down", text, resp, err)
+		}
+		if got := namesOfHits(resp); got != want {
+			t.Errorf("searching for %q finds %q, want %q", text, got, want)
+		}
+	}
+}
+
+func namesOfHits(resp *adminv1.SearchResponse) string {
+	var names []string
+	for _, g := range resp.Groups {
+		for _, hit := range g.Hits {
+			names = append(names, hit.Name)
+		}
+	}
+	return strings.Join(names, " ")
 }
 
 func TestWorkloadsOfAnAgent(t *testing.T) {
