@@ -213,6 +213,23 @@ func TestShortNameFindsThePatternThatCoversIt(t *testing.T) {
 	}
 }
 
+func TestFocusOnIntentionsSaysWhatItsSearchLacks(t *testing.T) {
+	const gap = "member m2 did not answer"
+	api := func(_ string, _, res proto.Message) error {
+		if res, ok := res.(*adminv1.SearchResponse); ok {
+			hits := []*adminv1.SearchResponse_Hit{{Name: "spiffe://a.test/shop/report"}}
+			res.Groups, res.Gaps = []*adminv1.SearchResponse_Group{{Kind: "identity", Hits: hits}}, []string{gap}
+		}
+		return nil
+	}
+	for show, want := range map[string]bool{"rules": true, "": false} {
+		got := pageViewer(t)(api, link("services", "name", "report", "show", show)).text()
+		if strings.Contains(got, gap) != want {
+			t.Errorf("with show=%s the page says %s, want the gap of the search: %t", show, got, want)
+		}
+	}
+}
+
 func TestFilterOfSecretsTakesANameAndItsDirectory(t *testing.T) {
 	api := func(_ string, req, res proto.Message) error {
 		if res, ok := res.(*adminv1.ListSecretsResponse); ok {

@@ -163,7 +163,8 @@ func (g *serviceGraph) findFocus(ctx context.Context, r request) error {
 			}
 		}
 	}
-	if !g.Resolved {
+	// Calls name their IDs, but a pattern is drawn only for the IDs that were found, and several may end in the name.
+	if g.OfRules || !g.Resolved {
 		g.Gaps = append(g.Gaps, res.Gaps...)
 	}
 	return err
