@@ -256,7 +256,7 @@ func (s *Server) intercept(srv any, stream grpc.ServerStream, info *grpc.StreamS
 	// otherwise evade the charge. The Source's other failures are not the caller's fault.
 	if asked && (status.Code(st) == codes.PermissionDenied || stream.Context().Err() != nil) {
 		if c, ok := connOf(stream.Context()); ok {
-			s.admit.chargeWork(c, workOfRefusal) // this delays the next read, not this response
+			s.admit.chargeWork(c, workOfRefusal) // this delays a later read, not this response
 		}
 	}
 	return st
