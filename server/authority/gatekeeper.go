@@ -2,6 +2,7 @@ package authority
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -154,10 +155,15 @@ func (s *Gates) fetchTime(kind identity.AuthorityKind, newRoot bool) (longest ti
 // A downstream cluster that follows a tainted or lost root gives the kubelets no time, because its calls to the other
 // clusters may be failing until it signs. If the upstream cluster has waited for this one, the kubelets have already
 // had their time (awaitsFetches). Partners and ACME hosts keep theirs, because they could not catch up by themselves.
+//
+// A cluster that is only now moving under this upstream has had no such calls, so it gives the kubelets their time.
 func (s *Gates) activationFetchTime(a *identity.Authority, r *identity.Rotation) (longest time.Duration, who string) {
 	newRoot := s.cfg.Holders.BringsRoot(a)
 	_, isDownstream := s.cfg.Holders.Upstream()
-	if isDownstream && r.Taint && a.Kind == identity.AuthorityX509 {
+	keepsUpstream := slices.ContainsFunc(s.cfg.State.Authorities(), func(b identity.Authority) bool {
+		return b.Kind == a.Kind && b.State == identity.AuthorityActive && b.Upstream == a.Upstream
+	})
+	if isDownstream && keepsUpstream && r.Taint && a.Kind == identity.AuthorityX509 {
 		return s.slowestHolder(a.Kind, newRoot)
 	}
 	return s.fetchTime(a.Kind, newRoot)

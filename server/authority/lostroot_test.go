@@ -81,9 +81,13 @@ func TestALostRootIsReplacedWithoutWaitingForKubelets(t *testing.T) {
 			t.Errorf("with an ACME host: %t, the first authority still signs: %t", hasACMEHost, waits)
 		}
 
-		otherRoot := &identity.Authority{Kind: x509Kind, Cert: []byte("another root")}
+		otherRoot := &identity.Authority{Kind: x509Kind, Cert: []byte("another root"), Upstream: first.Upstream}
 		if got, _ := gates.activationFetchTime(otherRoot, &identity.Rotation{}); got != 8*time.Minute {
 			t.Errorf("an ordinary rotation waits for %v, want eight minutes", got)
+		}
+		otherRoot.Upstream = "countersign:another"
+		if got, _ := gates.activationFetchTime(otherRoot, &identity.Rotation{Taint: true}); got != 8*time.Minute {
+			t.Errorf("a move to another upstream with a taint waits for %v, want eight minutes", got)
 		}
 	}
 }
