@@ -180,7 +180,8 @@ type location struct {
 // therefore read the exiting flag after the cgroups, and do not read the cgroups again.
 //
 // The flag is not enough, because another thread can take the main thread's place by executing the same program. So
-// the root also has to be confirmed by the process's cpuset, which every container has and which exiting does not hide.
+// the root also has to be confirmed by the process's cpuset, which exiting does not hide. The kubelet gives every pod
+// its own cpuset.
 func (a *Attestor) locate(p *Peer) (at location, err error) {
 	if at.cgroups, err = p.cgroups(); err != nil {
 		return location{}, err

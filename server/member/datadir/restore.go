@@ -111,12 +111,12 @@ func (d *Dir) Restore(
 	}
 	res.Next = append(res.Next, BackupKeyStep(c, sum.BackupKey))
 
-	revoke := "If you revoked an authority as compromised after this backup, revoke it again immediately."
+	revoke := []string{"If you revoked an authority as compromised after this backup, revoke it again immediately."}
 	for _, a := range authorities {
 		if a.State.Vouched() {
 			res.Trusted = append(res.Trusted, string(a.Kind)+" "+a.ID)
-			revoke += fmt.Sprintf(" The %s authority %s (%s) is trusted again. To revoke it, run: `%s`",
-				a.Kind, a.ID, a.State, distrust.Advice(a))
+			revoke = append(revoke, fmt.Sprintf("The %s authority %s (%s) is trusted again. To revoke it, run: `%s`",
+				a.Kind, a.ID, a.State, distrust.Advice(a)))
 		}
 		if a.State == identity.AuthorityActive && len(a.Roots) > 0 {
 			res.Next = append(res.Next, "If a rotation revoked x509 authority "+a.ID+" after this backup, agents "+
@@ -124,7 +124,7 @@ func (d *Dir) Restore(
 				"--ack-deadline 10s --use-deadline 10s`")
 		}
 	}
-	res.Next = append(res.Next, revoke)
+	res.Next = append(res.Next, strings.Join(revoke, " "))
 	return res, nil
 }
 
