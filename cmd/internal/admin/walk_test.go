@@ -162,7 +162,7 @@ func runWithInput(t *testing.T, args []string, input string) (code int, out, err
 	root, free := clidoc.Temporary(newRoot)
 	defer free()
 	for _, group := range slices.Clone(root.Commands()) {
-		if group.Name() != args[0] {
+		if group.Name() != args[0] && args[0] != "help" {
 			root.RemoveCommand(group)
 		}
 	}
