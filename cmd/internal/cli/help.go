@@ -26,19 +26,14 @@ type plainSwitch struct{ pflag.Value }
 func plainSwitches(root *cobra.Command) {
 	full := root.UsageFunc()
 	root.SetUsageFunc(func(c *cobra.Command) error {
-		values := map[*pflag.Flag]pflag.Value{}
 		hide := func(f *pflag.Flag) {
 			if f.Value.Type() == "bool" {
-				values[f], f.Value = f.Value, plainSwitch{f.Value}
+				f.Value = plainSwitch{f.Value}
 			}
 		}
 		c.LocalFlags().VisitAll(hide)
 		c.InheritedFlags().VisitAll(hide)
-		err := full(c)
-		for f, value := range values {
-			f.Value = value
-		}
-		return err
+		return full(c)
 	})
 }
 
