@@ -267,8 +267,10 @@ func enforcementRows(kind string, cutOff bool, r *adminv1.RevocationReport) (row
 			add("not enforced yet by", "%s", prose.Count(more, "more agent or proxy", "more agents or proxies"))
 		}
 		rows = append(rows, holderRows(r.TrustHolders)...)
-		add("not enforced by", "programs that verify SVIDs themselves, and some open connections "+
-			"(docs/fix/stolen-key.md#1-revoke)")
+		add("not enforced by", "programs that verify SVIDs themselves, and federated trust domains, until the SVID "+
+			"expires")
+		add("restart these",
+			"Envoy, and programs that use the SDK's ServerTLS or ClientTLS, to close their open connections")
 		add("enforced by", "the members, %s and %s",
 			prose.Count(r.Agents, "agent", "agents"), prose.Count(r.Proxies, "proxy", "proxies"))
 	}
