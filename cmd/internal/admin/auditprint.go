@@ -98,13 +98,6 @@ func (p *recordPrinter) origin(r *audit.Record) string {
 	return "  at " + auditwords.Quote(r.Member)
 }
 
-// isBrief is false for an empty detail, and for the whole versions of a changed record. They repeat the other details
-// as JSON, and --changes compares them. A long detail continues under keys such as after_02.
-func isBrief(d audit.Detail) bool {
-	key := strings.TrimRight(d.Key, "_0123456789")
-	return d.Value != "" && key != audit.BeforeKey && key != audit.AfterKey
-}
-
 // recordLine formats a record as one line. It quotes text from callers, which may contain any character.
 func recordLine(r *audit.Record, names auditwords.Names, wide bool) string {
 	var b strings.Builder
@@ -114,7 +107,8 @@ func recordLine(r *audit.Record, names auditwords.Names, wide bool) string {
 		return b.String() + "  " + trafficVerdict(&t)
 	}
 	for _, d := range r.Details {
-		if wide || isBrief(d) {
+		// The versions of a changed record repeat the other details as JSON.
+		if wide || (d.Value != "" && !auditwords.IsVersion(d.Key)) {
 			fmt.Fprintf(&b, "  %s=%q", d.Key, d.Value)
 		}
 	}
