@@ -115,8 +115,8 @@ func (d *Dir) Restore(
 	for _, a := range authorities {
 		if a.State.Vouched() {
 			res.Trusted = append(res.Trusted, string(a.Kind)+" "+a.ID)
-			revoke = append(revoke, fmt.Sprintf("The %s authority %s (%s) is trusted again. To revoke it, run: `%s`",
-				a.Kind, a.ID, a.State, distrust.Advice(a)))
+			revoke = append(revoke, fmt.Sprintf("The %s authority %s (%s) is trusted again. If you had revoked it, "+
+				"run: `%s`", a.Kind, a.ID, a.State, distrust.Advice(a)))
 		}
 		if a.State == identity.AuthorityActive && len(a.Roots) > 0 {
 			res.Next = append(res.Next, "If a rotation revoked x509 authority "+a.ID+" after this backup, agents "+
@@ -257,8 +257,9 @@ func nextSteps(sum store.Summary, h backup.Header, startCommand string) []string
 		repeat = "No leader confirmed the backup, so its data may be much older than the file. Repeat the changes " +
 			"that your audit log has and the backup lacks"
 	}
-	repeat += ", above all bans, revocations and deletions. Transit keys and secrets that are newer are lost, so " +
-		"read docs/operate/restore.md#what-going-back-undoes before you restart the programs that use them"
+	repeat += ". Begin with those that took access away: bans, evictions, revocations, denies and deletions. " +
+		"Transit keys, secrets and their versions are lost if they are newer than the backup, so read " +
+		"docs/operate/restore.md#what-going-back-undoes before you restart the programs that use them"
 
 	save := "If a secret and its policy or entry are both newer than the backup, save the secret from a workload " +
 		"now. Workloads lose that secret once this member starts"
@@ -276,7 +277,8 @@ func nextSteps(sum store.Summary, h backup.Header, startCommand string) []string
 		"Join the other members again, with empty data directories. Create a token for each: `countersign token " +
 			"create --server`",
 		repeat,
-		fmt.Sprintf("Join newer agents again, with new tokens, because no earlier token works. The others reconnect "+
-			"if they know this member's address (agents in the backup: %d, banned: %d)", sum.Agents, sum.Banned),
+		fmt.Sprintf("Replace the join tokens that you have handed out, because none of them works any more. An agent "+
+			"that joined with a token after the backup needs a new one too. Older agents reconnect if "+
+			"they know this member's address (agents in the backup: %d, banned: %d)", sum.Agents, sum.Banned),
 	}
 }

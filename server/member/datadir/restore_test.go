@@ -35,3 +35,12 @@ func TestRestoreNamesADateOnlyForAConfirmedBackup(t *testing.T) {
 		}
 	}
 }
+
+func TestRestoreNamesTheChangesThatTookAccessAway(t *testing.T) {
+	steps := strings.Join(nextSteps(store.Summary{}, backup.Header{}, "start"), "\n")
+	for _, change := range []string{"bans", "evictions", "revocations", "denies", "deletions"} {
+		if !strings.Contains(steps, change) {
+			t.Errorf("the steps do not ask to repeat %s:\n%s", change, steps)
+		}
+	}
+}
