@@ -156,19 +156,6 @@ func TestPartsKeepTheirAnswersWhileTheMemberIsLost(t *testing.T) {
 	})
 }
 
-func TestSearchSaysWhatAnOlderMemberLeavesOut(t *testing.T) {
-	for _, isCurrent := range []bool{false, true} {
-		withRig(t, func(r *rig) {
-			r.member.set("Search", &adminv1.SearchResponse{SearchedHeld: isCurrent})
-			r.enter()
-			got := r.expect(200, "Nothing matches", r.base+"search?q=web")
-			if strings.Contains(got, "does not search") == isCurrent {
-				t.Errorf("the member has searched the held IDs: %t, but the page says %s", isCurrent, got)
-			}
-		})
-	}
-}
-
 func TestBrokenStreamIsSaid(t *testing.T) {
 	withRig(t, func(r *rig) {
 		r.enter()

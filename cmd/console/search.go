@@ -68,10 +68,6 @@ func loadSearch(ctx context.Context, r request) (any, error) {
 		return nil, err
 	}
 	out.Gaps = res.Gaps
-	if !res.SearchedHeld {
-		out.Gaps = append(out.Gaps, "This member's version does not search the SPIFFE IDs that templates give to "+
-			"workloads. The list of all identities has them.")
-	}
 	for _, g := range res.Groups {
 		k, known := searchKinds[g.Kind]
 		group := searchGroup{Title: k.title, More: g.More}

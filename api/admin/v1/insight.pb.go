@@ -77,9 +77,8 @@ func (x *SearchRequest) GetLimit() uint32 {
 
 type SearchResponse struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
-	Groups        []*SearchResponse_Group `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`                                  // only those with a hit, in the order identity, service, agent, entry, secret
-	Gaps          []string                `protobuf:"bytes,2,rep,name=gaps,proto3" json:"gaps,omitempty"`                                      // sentences about what was not searched
-	SearchedHeld  bool                    `protobuf:"varint,3,opt,name=searched_held,json=searchedHeld,proto3" json:"searched_held,omitempty"` // false: the member is too old to search the IDs that workloads and ACME clients hold
+	Groups        []*SearchResponse_Group `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"` // only those with a hit, in the order identity, service, agent, entry, secret
+	Gaps          []string                `protobuf:"bytes,2,rep,name=gaps,proto3" json:"gaps,omitempty"`     // sentences about what was not searched
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -126,13 +125,6 @@ func (x *SearchResponse) GetGaps() []string {
 		return x.Gaps
 	}
 	return nil
-}
-
-func (x *SearchResponse) GetSearchedHeld() bool {
-	if x != nil {
-		return x.SearchedHeld
-	}
-	return false
 }
 
 type DescribeIdentityRequest struct {
@@ -1396,11 +1388,10 @@ const file_api_admin_v1_insight_proto_rawDesc = "" +
 	"\x1aapi/admin/v1/insight.proto\x12\x14countersign.admin.v1\x1a\x18api/admin/v1/admin.proto\x1a\x17api/admin/v1/live.proto\x1a\x19api/admin/v1/secret.proto\x1a\x16api/mesh/v1/mesh.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"9\n" +
 	"\rSearchRequest\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x14\n" +
-	"\x05limit\x18\x02 \x01(\rR\x05limit\"\xaf\x02\n" +
+	"\x05limit\x18\x02 \x01(\rR\x05limit\"\x8a\x02\n" +
 	"\x0eSearchResponse\x12B\n" +
 	"\x06groups\x18\x01 \x03(\v2*.countersign.admin.v1.SearchResponse.GroupR\x06groups\x12\x12\n" +
-	"\x04gaps\x18\x02 \x03(\tR\x04gaps\x12#\n" +
-	"\rsearched_held\x18\x03 \x01(\bR\fsearchedHeld\x1am\n" +
+	"\x04gaps\x18\x02 \x03(\tR\x04gaps\x1am\n" +
 	"\x05Group\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12<\n" +
 	"\x04hits\x18\x02 \x03(\v2(.countersign.admin.v1.SearchResponse.HitR\x04hits\x12\x12\n" +

@@ -55,7 +55,7 @@ func (s *Service) Search(ctx context.Context, req *adminv1.SearchRequest) (*admi
 	if gap := s.searchSecrets(q, secrets); gap != "" {
 		gaps = append(gaps, gap)
 	}
-	resp := &adminv1.SearchResponse{Gaps: gaps, SearchedHeld: true}
+	resp := &adminv1.SearchResponse{Gaps: gaps}
 	for _, g := range []*group{ids, services, agents, entries, secrets} {
 		if len(g.Hits) > 0 {
 			resp.Groups = append(resp.Groups, g.SearchResponse_Group)
