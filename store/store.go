@@ -225,11 +225,7 @@ func (s *Store) Close() error {
 
 // closeState writes the marker last: a crash or an error before it only costs the rebuild.
 func (s *Store) closeState() error {
-	var err error
-	if !s.discard {
-		err = s.db.Update(s.view.rules.Save)
-	}
-	if err := errors.Join(err, s.db.Sync()); err != nil {
+	if err := s.db.Sync(); err != nil {
 		s.discard = true
 		return errors.Join(fmt.Errorf("syncing the state: %w", err), s.db.Close())
 	}

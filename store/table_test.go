@@ -11,7 +11,6 @@ import (
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/store/ruleindex"
 )
 
 // toy is a record that exists only in tests. It has nothing but its declaration.
@@ -52,7 +51,10 @@ func addToyTable(t *testing.T) {
 // It also tests the commands and the sealed fields that a table declares.
 func TestEveryTable(t *testing.T) {
 	addToyTable(t)
-	buckets := map[string]bool{bucketMeta: true, ruleindex.Bucket: true, bucketTokenIDs: true, bucketExpiry: true}
+	buckets := map[string]bool{
+		bucketMeta: true, bucketTokenIDs: true, bucketExpiry: true,
+		"entries_by_rule": true, // older files may still have it
+	}
 	for i, tb := range tables {
 		info := tb.info()
 		if info.kind != kind(i+1) || buckets[info.bucket] || info.level < 1 || info.level > Level {

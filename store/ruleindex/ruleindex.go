@@ -3,19 +3,11 @@
 package ruleindex
 
 import (
-	"bytes"
 	"crypto/sha256"
 	"encoding/binary"
-	"maps"
-	"slices"
-
-	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
 )
-
-// Bucket holds a copy of the index in the state's file. The store only writes it: see Save.
-const Bucket = "entries_by_rule"
 
 type key = [sha256.Size]byte
 
@@ -40,25 +32,3 @@ func (x Index) Add(e *identity.Entry) { x[keyOf(e)] = e.ID }
 
 // Remove undoes Add.
 func (x Index) Remove(e *identity.Entry) { delete(x, keyOf(e)) }
-
-// Save replaces Bucket. The store calls it before it marks its file as complete, because in that format a complete
-// file has a current copy.
-func (x Index) Save(tx *bbolt.Tx) error {
-	if tx.Bucket([]byte(Bucket)) != nil {
-		if err := tx.DeleteBucket([]byte(Bucket)); err != nil {
-			return err
-		}
-	}
-	b, err := tx.CreateBucket([]byte(Bucket))
-	if err != nil {
-		return err
-	}
-	b.FillPercent = 1
-	// Within one transaction bbolt needs quadratic time for unordered keys.
-	for _, k := range slices.SortedFunc(maps.Keys(x), func(a, b key) int { return bytes.Compare(a[:], b[:]) }) {
-		if err := b.Put(k[:], []byte(x[k])); err != nil {
-			return err
-		}
-	}
-	return nil
-}
