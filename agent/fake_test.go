@@ -179,7 +179,7 @@ type member struct {
 	hangSync  bool
 	hangRenew bool
 	hangJWT   bool
-	onlyFirst bool                   // it answers only the first JWT request of a batch, as 0.11.0 does
+	jwtRoom   int                    // how many JWT requests of a batch it answers; 0: all
 	slowSync  time.Duration          // before its first message
 	dead      bool                   // answers no probe
 	hangIssue chan struct{}          // closed to let go
@@ -671,8 +671,9 @@ func (m *member) IssueX509(ctx context.Context,
 }
 
 func (m *member) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest) (*workloadv1.IssueJWTResponse, error) {
-	var hang, onlyFirst bool
-	m.set(func() { hang, onlyFirst = m.hangJWT, m.onlyFirst })
+	var hang bool
+	var room int
+	m.set(func() { hang, room = m.hangJWT, m.jwtRoom })
 	if hang {
 		<-ctx.Done()
 		return nil, ctx.Err()
@@ -715,10 +716,11 @@ func (m *member) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest) 
 	if resp.Svids = sign(req.Audience); len(resp.Svids) == 0 {
 		return nil, status.Error(codes.PermissionDenied, "permission denied: not entitled")
 	}
-	if !onlyFirst {
-		for _, more := range req.More {
-			resp.More = append(resp.More, &workloadv1.IssueJWTResponse_More{Svids: sign(more.Audience)})
+	for _, more := range req.More {
+		if 1+len(resp.More) == room {
+			break
 		}
+		resp.More = append(resp.More, &workloadv1.IssueJWTResponse_More{Svids: sign(more.Audience)})
 	}
 	return resp, nil
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
@@ -41,9 +42,6 @@ type jwtRequest struct {
 
 func (r *jwtRequest) traced() *trace.Span { return r.span }
 
-// errUnanswered is the answer to a request that a member has left out of its response to a batch.
-var errUnanswered = errors.New("the member answered only a part of the batch")
-
 // issueJWT requests JWT-SVIDs decided at revision since or later. An older revision may include identities that have
 // ended.
 func (a *Agent) issueJWT(ctx context.Context, wl *attestor.Workload, audience []string, id spiffeid.ID,
@@ -56,12 +54,11 @@ func (a *Agent) issueJWT(ctx context.Context, wl *attestor.Workload, audience []
 		span: span, left: ctx.Done(), answer: make(chan jwtAnswer, 1),
 	}
 
-	got := jwtAnswer{err: errUnanswered}
-	if a.cfg.Pod == nil { // a member answers a pod one at a time
+	var got jwtAnswer
+	if a.cfg.Pod == nil {
 		// The key stands for all evidence but the token.
 		got = a.awaitBatch(ctx, fmt.Sprintf("%s %x %s", wl.Key, sha256.Sum256(wl.Evidence.Token), id), r)
-	}
-	if errors.Is(got.err, errUnanswered) {
+	} else { // a member answers a pod one at a time
 		a.issueJWTBatch(ctx, []*jwtRequest{r})
 		got = <-r.answer
 	}
@@ -101,22 +98,27 @@ func (a *Agent) runJWTIssuer(ctx context.Context) {
 	}
 }
 
-// issueJWTBatch answers the requests of one lane. The first never gets errUnanswered.
+// issueJWTBatch answers the requests of one lane.
+//
+// A member may answer only the first few, because it limits the tokens of a call. The others are then sent together,
+// in batches of the size that it has answered. They do not return to the queue, because a member that answers one
+// request in each call would then give a workload only jwtWorkers answers in each round trip.
 func (a *Agent) issueJWTBatch(ctx context.Context, batch []*jwtRequest) {
-	ctx, span := traceBatch(ctx, batch)
-	answers, err := a.askForJWTs(ctx, batch)
+	callCtx, span := traceBatch(ctx, batch)
+	answers, err := a.askForJWTs(callCtx, batch)
 	endBatch(span, batch, err)
-
-	for i, r := range batch {
-		switch {
-		case err != nil:
-			r.answer <- jwtAnswer{err: err}
-		case i < len(answers):
-			r.answer <- answers[i]
-		default:
-			r.answer <- jwtAnswer{err: errUnanswered}
-		}
+	if err != nil {
+		answers = slices.Repeat([]jwtAnswer{{err: err}}, len(batch))
 	}
+	for i, got := range answers {
+		batch[i].answer <- got
+	}
+
+	var wg sync.WaitGroup
+	for rest := range slices.Chunk(batch[len(answers):], len(answers)) {
+		wg.Go(func() { a.issueJWTBatch(ctx, rest) })
+	}
+	wg.Wait()
 }
 
 // jwtOutcome is what one member has answered.
@@ -130,7 +132,7 @@ func (o jwtOutcome) misdated() bool {
 	return slices.ContainsFunc(o.answers, func(got jwtAnswer) bool { return got.misdated })
 }
 
-// askForJWTs returns the answers to the first requests of a batch, or an error that holds for all of it.
+// askForJWTs returns the answers to the first requests of a batch, at least one, or an error that holds for all of it.
 func (a *Agent) askForJWTs(ctx context.Context, batch []*jwtRequest) ([]jwtAnswer, error) {
 	ask := func(ctx context.Context, s *link.Session) (jwtOutcome, error) { return a.issueJWTsAt(ctx, s, batch) }
 	var out jwtOutcome

@@ -74,7 +74,8 @@ func TestJWTRequestsShareACall(t *testing.T) {
 		calls  int
 	}{
 		"all are answered":           {func(*member) {}, nil, 1},
-		"only the first is answered": {func(m *member) { m.set(func() { m.onlyFirst = true }) }, nil, waiting},
+		"only the first is answered": {func(m *member) { m.set(func() { m.jwtRoom = 1 }) }, nil, waiting},
+		"only four are answered":     {func(m *member) { m.set(func() { m.jwtRoom = 4 }) }, nil, 3},
 		"the workload is denied":     {func(m *member) { failWeb(identity.ErrDenied, m) }, identity.ErrDenied, 1},
 		"the agent is over its limit": {
 			func(m *member) { failWeb(identity.ErrExhausted, m) }, identity.ErrUnavailable, 1,
@@ -95,6 +96,32 @@ func TestJWTRequestsShareACall(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A member of 0.11.0 answers only the first request of each call.
+func TestJWTRequestsThatWereLeftOutAreRepeatedTogether(t *testing.T) {
+	const waiting = 10
+	synctest.Test(t, func(t *testing.T) {
+		x := newJWTCallers(t)
+		x.m.set(func() { x.m.jwtRoom = 1 })
+		for range waiting {
+			x.ask(caller("web"), spiffeid.ID{}, nil)
+		}
+		nextRoundTrip := func() {
+			release := x.release
+			x.release = x.m.holdResponses()
+			release()
+			synctest.Wait()
+		}
+
+		nextRoundTrip()
+		x.wantCalls(jwtWorkers + 1)
+		nextRoundTrip()
+		x.wantCalls(jwtWorkers + waiting)
+
+		x.release()
+		x.wg.Wait()
+	})
 }
 
 func TestJWTRequestsOfOthersNeitherWaitNorFail(t *testing.T) {
