@@ -182,6 +182,9 @@ type location struct {
 // The flag is not enough, because another thread can take the main thread's place by executing the same program. So
 // the root also has to be confirmed by the process's cpuset, which exiting does not hide. The kubelet gives every pod
 // its own cpuset.
+//
+// Neither check replaces the other. The new thread inherits the PID and the start time, so nothing in /proc shows that
+// two reads saw the same thread. docs/reference/threat-model.md says what remains without a cpuset.
 func (a *Attestor) locate(p *Peer) (at location, err error) {
 	if at.cgroups, err = p.cgroups(); err != nil {
 		return location{}, err
@@ -189,12 +192,11 @@ func (a *Attestor) locate(p *Peer) (at location, err error) {
 	if at.main, err = p.mainThread(); err != nil {
 		return location{}, err
 	}
-	hidden, err := p.hidesCpuset(at.cgroups)
-	if err != nil {
-		return location{}, err
-	}
-	if at.main.exiting || hidden {
+	if at.main.exiting {
 		return location{}, fmt.Errorf("the main thread of process %d is exiting: %w", p.pid, ErrPeerChanged)
+	}
+	if err := p.confirmCpusetRoot(at.cgroups); err != nil {
+		return location{}, err
 	}
 
 	if a.cfg.Locate != nil {

@@ -292,8 +292,9 @@ func TestCgroupsOfExitingThread(t *testing.T) {
 	writeFile(t, filepath.Join(dir, "task", "7", "stat"),
 		[]byte("7 (a) S 1 7 7 0 -1 0 1 2 3 4 5 6 7 8 20 0 1 0 9 10\n"))
 	writeFile(t, filepath.Join(dir, "cpuset"), []byte("/kubepods/pod"+podA+"\n"))
-	_, err = a.locate(p)
-	wantChanged(t, "the cpuset of a pod", err)
+	if _, err := a.locate(p); !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "changed") {
+		t.Errorf("the cpuset of a pod: got %v, want a temporary error about changed cgroups", err)
+	}
 	writeFile(t, filepath.Join(dir, "cpuset"), []byte("/\n"))
 	if _, err := a.locate(p); err != nil {
 		t.Errorf("a process that is at the root: %v", err)

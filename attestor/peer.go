@@ -316,20 +316,24 @@ func (p *Peer) cgroups() ([]byte, error) {
 	return p.readFile("cgroup")
 }
 
-// hidesCpuset reports whether cgroups shows the process at the root of the version 1 hierarchy cpuset, although it is
-// not there.
-func (p *Peer) hidesCpuset(cgroups []byte) (bool, error) {
+// confirmCpusetRoot fails if cgroups shows the process at the root of the version 1 hierarchy cpuset, although it is
+// not there. The error is temporary, because the process may simply have been moved between the two reads.
+func (p *Peer) confirmCpusetRoot(cgroups []byte) error {
 	if !atCpusetRoot.Match(cgroups) {
-		return false, nil
+		return nil
 	}
 
 	p.mu.RLock()
 	defer p.mu.RUnlock()
 	cpuset, err := p.readFile("cpuset")
-	if errors.Is(err, ErrPeerChanged) { // the kernel lacks this file, or the process is gone, which Unchanged finds
-		return false, nil
+	switch {
+	case errors.Is(err, ErrPeerChanged): // the kernel lacks this file, or the process is gone, which Unchanged finds
+		return nil
+	case err == nil && string(cpuset) != "/\n":
+		return fmt.Errorf("%w: the cgroups of process %d changed while the agent was reading them. Try again",
+			identity.ErrUnavailable, p.pid)
 	}
-	return string(cpuset) != "/\n", err
+	return err
 }
 
 // thread is what the stat file of a process's main thread shows.
