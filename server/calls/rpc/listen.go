@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
+	"io"
 	"log/slog"
 	"net"
 	"net/netip"
@@ -355,6 +356,9 @@ func (l *Listener) handshake(ctx context.Context, s *stranger) {
 	if its.finish(); err != nil {
 		l.cfg.Log.Debug("TLS handshake failed", "address", from, "error", err)
 		l.noteDistrust(tc, err)
+		if len(tc.ConnectionState().PeerCertificates) > 0 {
+			drain(s.tcp)
+		}
 		c.Close()
 		return
 	}
@@ -391,6 +395,16 @@ func (l *Listener) handshake(ctx context.Context, s *stranger) {
 	}
 	if !to.put(ctx, c) {
 		c.Close()
+	}
+}
+
+// drain lets a client read the alert that rejects its certificate. In TLS 1.3 that client has already sent its first
+// request. Closing with unread data would reset the connection, and Windows then discards what it has received.
+func drain(c net.Conn) {
+	const maxTime, maxBytes = time.Second, 64 << 10
+	tcp, ok := c.(*net.TCPConn)
+	if ok && tcp.CloseWrite() == nil && tcp.SetReadDeadline(time.Now().Add(maxTime)) == nil {
+		_, _ = io.CopyN(io.Discard, tcp, maxBytes) // the caller closes the connection however this ends
 	}
 }
 

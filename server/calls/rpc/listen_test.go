@@ -4,11 +4,13 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"io"
 	"log/slog"
 	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -72,6 +74,49 @@ func TestHandshakeTimeout(t *testing.T) {
 	cancel()
 	if err := <-done; err != nil {
 		t.Fatal(err)
+	}
+}
+
+// eagerConn sends a request together with the end of the TLS handshake, so that the server has unread data by then.
+type eagerConn struct {
+	net.Conn
+	writes int
+}
+
+func (c *eagerConn) Write(b []byte) (int, error) {
+	if c.writes++; c.writes != 2 {
+		return c.Conn.Write(b)
+	}
+	_, err := c.Conn.Write(slices.Concat(b, make([]byte, 16<<10)))
+	return len(b), err
+}
+
+// Windows discards the alert if a reset follows it.
+func TestRejectedCertificateCausesNoReset(t *testing.T) {
+	w := newWorldOn(t, ListenConfig{HandshakeTimeout: time.Hour})
+	w.port.tls.VerifyConnection = func(tls.ConnectionState) error { return errors.New("rejected") }
+	w.start(t)
+	tcp, err := net.Dial("tcp", w.port.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer tcp.Close()
+	tcp.SetDeadline(time.Now().Add(deadline))
+
+	client := tls.Client(&eagerConn{Conn: tcp}, w.tlsClient(t, w.certificate(t, "/web"), ALPN))
+	if _, err := client.Read(make([]byte, 1)); err == nil || !strings.Contains(err.Error(), "bad certificate") {
+		t.Fatalf("the client reads %v, want the alert", err)
+	}
+	if _, err := io.Copy(io.Discard, tcp); err != nil {
+		t.Fatalf("after the alert, the client reads %v, want an orderly end", err)
+	}
+
+	eventually(t, "the member gives up on a client that stays", func() bool {
+		strangers, _ := w.port.Counts()
+		return strangers == 0
+	})
+	if _, err := tcp.Write([]byte{0}); err != nil {
+		t.Errorf("the connection was reset: %v", err)
 	}
 }
 
