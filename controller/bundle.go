@@ -44,7 +44,7 @@ func (b *BundleConfig) first() string {
 }
 
 // bundles publishes the trust domain's bundle as ConfigMaps, and reverts changes to them. Their readers
-// acknowledge nothing, so a rotation gives them a fixed time.
+// acknowledge nothing, so a rotation gives them a fixed time from each write.
 type bundles struct {
 	cfg    *Config
 	client client.Client
@@ -126,34 +126,39 @@ func (r *bundles) Reconcile(ctx context.Context, req reconcile.Request) (reconci
 	if cfg.ConfigMap == "" || cfg.OthersOnly && req.Name == cfg.Namespace {
 		return reconcile.Result{}, nil
 	}
-	var err error
-	if req.Name != "" {
-		err = r.syncConfigMap(ctx, req.Name)
+	has, err := r.syncConfigMap(ctx, req.Name)
+	if ctx.Err() != nil {
+		return reconcile.Result{}, err
 	}
-	if ctx.Err() == nil {
-		r.cfg.report(cfg.part(req.Name), err)
-	}
+
+	r.cfg.report(cfg.part(req.Name), err)
 	if errors.Is(err, errForeign) { // no retry until the ConfigMap changes
 		err = nil
 	}
+	cfg.WroteConfigMap(req.Name, has, err)
 	return reconcile.Result{}, err
 }
 
-// syncConfigMap brings a namespace's ConfigMap to the desired state.
-func (r *bundles) syncConfigMap(ctx context.Context, namespace string) error {
+// syncConfigMap brings a namespace's ConfigMap to the desired state. It returns the bundle that the ConfigMap then has,
+// or nil if the namespace needs none.
+func (r *bundles) syncConfigMap(ctx context.Context, namespace string) (*identity.Bundle, error) {
 	b := r.cfg.Bundle.Current()
-	if b == nil || len(b.X509) == 0 {
-		return nil // the first bundle will arrive as a change
+	if namespace == "" || b == nil || len(b.X509) == 0 { // the first bundle will arrive as a change
+		return b, nil
 	}
 	data, err := r.cfg.Bundle.Data(b)
 	if err != nil {
-		return fmt.Errorf("encoding the bundle: %w", err)
+		return nil, fmt.Errorf("encoding the bundle: %w", err)
 	}
+
 	wanted, err := r.wanted(ctx, namespace)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	return r.publish(ctx, namespace, wanted, data)
+	if err := r.publish(ctx, namespace, wanted, data); err != nil || !wanted {
+		return nil, err
+	}
+	return b, nil
 }
 
 // errForeign means that the existing ConfigMap belongs to another trust domain.

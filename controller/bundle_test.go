@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"maps"
 	"strings"
 	"testing"
 
@@ -41,6 +42,7 @@ func TestBundleReports(t *testing.T) {
 			},
 		}).Build()
 	told := map[string]string{}
+	wrote := map[string]string{}
 	cfg := &Config{
 		TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), Log: slog.New(slog.DiscardHandler),
 		Report: func(part string, err error) {
@@ -55,6 +57,9 @@ func TestBundleReports(t *testing.T) {
 				return map[string]string{"pem": "roots"}, nil
 			},
 			Namespaces: labels.SelectorFromSet(yes), OthersOnly: true,
+			WroteConfigMap: func(namespace string, b *identity.Bundle, err error) {
+				wrote[namespace] = writeOutcome(b, err)
+			},
 		},
 	}
 	r := &bundles{cfg: cfg, client: c, cache: c}
@@ -83,6 +88,16 @@ func TestBundleReports(t *testing.T) {
 			t.Errorf("%s: %v, reported %q, published %t", step.namespace, err, got, published(step.namespace))
 		}
 	}
+	for _, namespace := range []string{"", "deleted"} {
+		if _, err := r.Reconcile(t.Context(), requestFor(namespace)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	want := map[string]string{"": "written", "good": "written", "full": "failed", "other": "none", "deleted": "none"}
+	if !maps.Equal(wrote, want) {
+		t.Errorf("a rotation is told %v, want %v", wrote, want)
+	}
+
 	delete(refuse, "full")
 	if _, err := r.Reconcile(t.Context(), requestFor("full")); err != nil || !published("full") || len(told) != 1 {
 		t.Errorf("once there is room: %v, reported %q", err, told)
@@ -91,4 +106,15 @@ func TestBundleReports(t *testing.T) {
 	if _, err := r.Reconcile(t.Context(), requestFor("home")); err != nil || !published("home") {
 		t.Errorf("the members' own: %v", err)
 	}
+}
+
+// writeOutcome describes the arguments of WroteConfigMap and WroteTrustBundle.
+func writeOutcome(b *identity.Bundle, err error) string {
+	switch {
+	case err != nil:
+		return "failed"
+	case b == nil:
+		return "none"
+	}
+	return "written"
 }

@@ -105,6 +105,13 @@ type BundleConfig struct {
 	OthersOnly bool
 	// ClusterTrustBundle also publishes a ClusterTrustBundle, if the API server has that kind.
 	ClusterTrustBundle bool
+
+	// WroteConfigMap receives the outcome of each attempt to bring a namespace up to date: an error, the bundle that
+	// its ConfigMap has, or neither if it has no ConfigMap of ours. The namespace "" says that the controller is
+	// working on that bundle. It is required with ConfigMap, and must not block.
+	WroteConfigMap func(namespace string, b *identity.Bundle, err error)
+	// WroteTrustBundle is the same for the ClusterTrustBundle, and is required with it.
+	WroteTrustBundle func(b *identity.Bundle, err error)
 }
 
 const (

@@ -18,6 +18,7 @@ import (
 	"sigs.k8s.io/controller-runtime/pkg/client"
 	"sigs.k8s.io/controller-runtime/pkg/client/apiutil"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 )
@@ -73,21 +74,23 @@ func (t *trust) Start(ctx context.Context) error {
 		Backoff: retry.Backoff{Min: watchRetry, Max: time.Minute},
 	}
 	publish.Run(ctx, func(ctx context.Context, healthy func()) error {
-		err := t.keepPublishing(ctx, func() {
+		err := t.keepPublishing(ctx, func(has *identity.Bundle) {
 			healthy()
 			t.cfg.report(partTrust, nil)
+			t.cfg.Bundle.WroteTrustBundle(has, nil)
 		})
 		if ctx.Err() == nil {
 			t.cfg.report(partTrust, err)
+			t.cfg.Bundle.WroteTrustBundle(nil, err)
 		}
 		return err
 	})
 	return nil
 }
 
-// keepPublishing follows one watch after another, until something fails. It calls healthy whenever the bundle is
-// published, or the API server has no such kind.
-func (t *trust) keepPublishing(ctx context.Context, healthy func()) error {
+// keepPublishing follows one watch after another, until something fails. It calls healthy with each bundle that it
+// has published, or with nil if the API server has no such kind.
+func (t *trust) keepPublishing(ctx context.Context, healthy func(*identity.Bundle)) error {
 	for {
 		c, kind, err := t.connect()
 		if err != nil {
@@ -95,7 +98,7 @@ func (t *trust) keepPublishing(ctx context.Context, healthy func()) error {
 		}
 		pause := watchRetry
 		if kind == nil {
-			healthy()
+			healthy(nil)
 			pause = discoverKindEvery
 		} else if err := t.follow(ctx, c, *kind, healthy); err != nil {
 			return err
@@ -107,7 +110,8 @@ func (t *trust) keepPublishing(ctx context.Context, healthy func()) error {
 }
 
 // follow publishes the bundle until the watch ends, and again whenever the bundle or the published object changes.
-func (t *trust) follow(ctx context.Context, c client.WithWatch, kind schema.GroupVersionKind, healthy func()) error {
+func (t *trust) follow(ctx context.Context, c client.WithWatch, kind schema.GroupVersionKind,
+	healthy func(*identity.Bundle)) error {
 	list := &unstructured.UnstructuredList{}
 	list.SetGroupVersionKind(kind.GroupVersion().WithKind(kind.Kind + "List"))
 	// The watch may begin in the past, because publish reads the object itself. A watch from the newest revision fails
@@ -119,10 +123,11 @@ func (t *trust) follow(ctx context.Context, c client.WithWatch, kind schema.Grou
 	}
 	defer w.Stop()
 	for {
-		if err := t.publish(ctx, c, kind); err != nil {
+		b := t.cfg.Bundle.Current()
+		if err := t.publish(ctx, c, kind, b); err != nil {
 			return err
 		}
-		healthy()
+		healthy(b)
 		select {
 		case <-ctx.Done():
 			return nil
@@ -144,8 +149,7 @@ func TrustBundleName(td string) string {
 	return strings.ReplaceAll(bundleSigner, "/", ":") + ":" + strings.ReplaceAll(td, "_", "-")
 }
 
-func (t *trust) publish(ctx context.Context, c client.Client, kind schema.GroupVersionKind) error {
-	b := t.cfg.Bundle.Current()
+func (t *trust) publish(ctx context.Context, c client.Client, kind schema.GroupVersionKind, b *identity.Bundle) error {
 	if b == nil || len(b.X509) == 0 {
 		return nil // the first bundle will arrive as a change
 	}

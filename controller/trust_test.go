@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -60,6 +61,7 @@ func TestTrustUpgraded(t *testing.T) {
 		server := &trustServer{}
 		var fault error
 		roots := "one"
+		var outcomes []string
 		cfg := &Config{
 			TrustDomain: spiffeid.RequireTrustDomainFromString("a_b.org"), Log: slog.New(slog.DiscardHandler),
 			Bundle: BundleConfig{
@@ -68,6 +70,9 @@ func TestTrustUpgraded(t *testing.T) {
 					mu.Lock()
 					defer mu.Unlock()
 					return map[string]string{"pem": roots}, nil
+				},
+				WroteTrustBundle: func(b *identity.Bundle, err error) {
+					outcomes = append(outcomes, writeOutcome(b, err))
 				},
 			},
 		}
@@ -135,6 +140,10 @@ func TestTrustUpgraded(t *testing.T) {
 		stop()
 		if err := <-done; err != nil {
 			t.Error(err)
+		}
+		want := []string{"none", "written", "failed", "written"}
+		if got := slices.Compact(outcomes); !slices.Equal(got, want) {
+			t.Errorf("a rotation is told %v, want %v", got, want)
 		}
 	})
 }

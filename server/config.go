@@ -109,6 +109,7 @@ type Authorities struct {
 	Settle       time.Duration
 	PublishAhead func(identity.AuthorityKind) time.Duration
 	Uploaded     func(keyID string) (time.Duration, error)
+	KubeletsNeed func(kind identity.AuthorityKind, key string) (time.Duration, error)
 	Holders      Holders
 	Names        authority.Names
 }

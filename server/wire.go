@@ -321,7 +321,8 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Gates: authority.NewGates(demand(m, authority.GatesConfig{
 			Self: c.Self, State: c.State, Clock: s.clock, Census: s.census, Ledger: s.ledger,
 			PublishAhead: c.Authority.PublishAhead, Uploaded: c.Authority.Uploaded, Settle: c.Authority.Settle,
-			ACME: s.accounts.Uses, SPIRELacks: s.migration.Lacks, Holders: s.rollout,
+			KubeletsNeed: c.Authority.KubeletsNeed,
+			ACME:         s.accounts.Uses, SPIRELacks: s.migration.Lacks, Holders: s.rollout,
 		})),
 		Upstream: c.Authority.Upstream, Rotating: c.Authority.Rotating,
 		Probes: c.Probes.Monitor, Names: c.Authority.Names,

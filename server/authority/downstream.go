@@ -269,7 +269,9 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[downstreamv1.Keys, worklo
 			out.CrossChains = cross
 			out.Unconstrained = free
 			ahead, _ := s.cfg.Gates.fetchTime(identity.AuthorityJWT, false) // a new key always causes a new bundle
-			out.JwtPublishAheadMs = ahead.Milliseconds()
+			// No copy of the bundle has the key "", so this is the whole time.
+			forKubelets, _ := s.cfg.Gates.cfg.KubeletsNeed(identity.AuthorityJWT, "")
+			out.JwtPublishAheadMs = max(ahead, forKubelets).Milliseconds()
 			out.CompromisedKeys = s.cfg.Compromised.Learn(s.cfg.State.Authorities())
 			out.RoutineKeys = s.bans().RoutineKeys()
 			if err := stream.Send(out); err != nil {

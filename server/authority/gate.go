@@ -264,7 +264,7 @@ func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identit
 		}
 	}
 	if !a.PreparedAt.IsZero() {
-		if ahead, who := s.activationFetchTime(a, r); ahead > 0 {
+		if ahead, who := s.fetchTime(a.Kind, s.cfg.Holders.BringsRoot(a)); ahead > 0 {
 			if at := published.Add(ahead); now.Before(at) {
 				g.wait(at, publishing,
 					"%s and other clients that poll the published bundle or keys need time to fetch them", who)

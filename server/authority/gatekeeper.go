@@ -2,7 +2,6 @@ package authority
 
 import (
 	"context"
-	"slices"
 	"sync"
 	"time"
 
@@ -27,6 +26,10 @@ type GatesConfig struct {
 	// Uploaded must return for how long a JWT key has been in the bucket that verifiers read, or why it may not be
 	// there; nil: there is no such bucket.
 	Uploaded func(keyID string) (time.Duration, error) `part:"optional"`
+	// KubeletsNeed must return how much longer a key takes to reach the pods that mount the bundle. The key is a root
+	// (DER) or the ID of a JWT key. If a copy of the bundle may lack the key, it must return why, and the whole time
+	// that the key will take once it is written. nil: no pod can mount the bundle.
+	KubeletsNeed func(kind identity.AuthorityKind, key string) (time.Duration, error) `part:"optional"`
 	// SPIRELacks must say why workloads on SPIRE may not trust an authority yet; empty: they do, or there are none.
 	SPIRELacks func(*identity.Authority) string
 	// Settle is how long programs get to load what their agent has sent; at least ackSettle.
@@ -64,6 +67,9 @@ type Gates struct {
 // NewGates starts nothing.
 func NewGates(cfg GatesConfig) *Gates {
 	cfg.Settle = max(cfg.Settle, ackSettle)
+	if cfg.KubeletsNeed == nil {
+		cfg.KubeletsNeed = func(identity.AuthorityKind, string) (time.Duration, error) { return 0, nil }
+	}
 	return &Gates{cfg: cfg, acked: map[identity.AuthorityKind]fullAck{}}
 }
 
@@ -139,44 +145,29 @@ func (s *Gates) sequenceGate(ctx context.Context, sequence uint64, now time.Time
 
 // fetchTime returns how long a new key must be published for all who poll, and names the slowest of them.
 func (s *Gates) fetchTime(kind identity.AuthorityKind, newRoot bool) (longest time.Duration, who string) {
-	longest, who = s.slowestHolder(kind, newRoot)
-
 	// Only roots are published, so there is nothing to fetch for an X.509 authority under the same root.
 	if s.cfg.PublishAhead != nil && (newRoot || kind == identity.AuthorityJWT) {
-		if ahead := s.cfg.PublishAhead(kind); ahead >= longest {
-			return ahead, "kubelets, federated trust domains"
-		}
+		longest = s.cfg.PublishAhead(kind)
 	}
-	return longest, who
-}
-
-// activationFetchTime is fetchTime for the step that lets a prepared authority sign.
-//
-// A downstream cluster that follows a tainted or lost root gives the kubelets no time, because its calls to the other
-// clusters may be failing until it signs. If the upstream cluster has waited for this one, the kubelets have already
-// had their time (awaitsFetches). Partners and ACME hosts keep theirs, because they could not catch up by themselves.
-//
-// A cluster that is only now moving under this upstream has had no such calls, so it gives the kubelets their time.
-func (s *Gates) activationFetchTime(a *identity.Authority, r *identity.Rotation) (longest time.Duration, who string) {
-	newRoot := s.cfg.Holders.BringsRoot(a)
-	_, isDownstream := s.cfg.Holders.Upstream()
-	keepsUpstream := slices.ContainsFunc(s.cfg.State.Authorities(), func(b identity.Authority) bool {
-		return b.Kind == a.Kind && b.State == identity.AuthorityActive && b.Upstream == a.Upstream
-	})
-	if isDownstream && keepsUpstream && r.Taint && a.Kind == identity.AuthorityX509 {
-		return s.slowestHolder(a.Kind, newRoot)
-	}
-	return s.fetchTime(a.Kind, newRoot)
-}
-
-// slowestHolder is fetchTime for only the clients that the cluster knows of.
-func (s *Gates) slowestHolder(kind identity.AuthorityKind, newRoot bool) (longest time.Duration, who string) {
+	who = "federated trust domains"
 	for _, h := range s.cfg.Holders.Outside(kind) {
 		if h.FetchTime > longest && (newRoot || h.Kind != rollout.ACME) {
 			longest, who = h.FetchTime, string(h.Kind)+" "+h.Name
 		}
 	}
 	return longest, who
+}
+
+// kubeletGate waits until a root, or the JWT key with an ID, has had time to reach the pods that mount the bundle.
+func (s *Gates) kubeletGate(kind identity.AuthorityKind, key string) gate {
+	g := gate{at: s.cfg.Now()}
+	switch left, err := s.cfg.KubeletsNeed(kind, key); {
+	case err != nil:
+		g.wait(time.Time{}, publishing, "%v", err)
+	case left > 0:
+		g.wait(g.at.Add(left), publishing, "kubelets need time to refresh the bundle that pods mount")
+	}
+	return g
 }
 
 // keyOpens reports whether this member could sign with the authority.

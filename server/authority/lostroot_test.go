@@ -67,27 +67,24 @@ func TestSiteFollowsASecondLostRoot(t *testing.T) {
 func TestALostRootIsReplacedWithoutWaitingForKubelets(t *testing.T) {
 	for _, hasACMEHost := range []bool{false, true} {
 		s := newSite(t)
-		gates := s.srv.cfg.Gates
-		gates.cfg.PublishAhead = func(identity.AuthorityKind) time.Duration { return 8 * time.Minute }
+		s.kubeletsNeed(8*time.Minute, nil)
 		s.account(time.Hour, hasACMEHost)
 		first := s.Active(x509Kind)
 
+		// The kubelets get their time while the root is trusted, and in a move to another upstream.
+		s.publish()
+		next := &identity.Authority{Kind: x509Kind, Cert: []byte("another root"), Upstream: first.Upstream}
+		waitsFor(t, s.srv.mountGate(next), "publishing=")
 		s.up.Rotate(t)
 		s.publish()
+		next.Upstream = "countersign:another"
+		waitsFor(t, s.srv.mountGate(next), "publishing=")
+
 		for range 30 {
 			s.run(time.Second)
 		}
 		if waits := s.Active(x509Kind).ID == first.ID; waits != hasACMEHost {
 			t.Errorf("with an ACME host: %t, the first authority still signs: %t", hasACMEHost, waits)
-		}
-
-		otherRoot := &identity.Authority{Kind: x509Kind, Cert: []byte("another root"), Upstream: first.Upstream}
-		if got, _ := gates.activationFetchTime(otherRoot, &identity.Rotation{}); got != 8*time.Minute {
-			t.Errorf("an ordinary rotation waits for %v, want eight minutes", got)
-		}
-		otherRoot.Upstream = "countersign:another"
-		if got, _ := gates.activationFetchTime(otherRoot, &identity.Rotation{Taint: true}); got != 8*time.Minute {
-			t.Errorf("a move to another upstream with a taint waits for %v, want eight minutes", got)
 		}
 	}
 }

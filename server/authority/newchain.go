@@ -31,11 +31,30 @@ func (s *Service) activationGate(ctx context.Context, fresh *identity.Authority,
 	algorithm.waiting = slices.DeleteFunc(algorithm.waiting, func(w waiter) bool {
 		return slices.ContainsFunc(g.waiting, func(other waiter) bool { return other.name == w.name })
 	})
-	for _, more := range []gate{s.chainGate(ctx, fresh, r), algorithm} {
+	for _, more := range []gate{s.chainGate(ctx, fresh, r), s.mountGate(fresh).of(r), algorithm} {
 		g.waiting = append(g.waiting, more.waiting...)
 		g.total, g.timed = g.total+len(more.waiting), g.timed || more.timed
 	}
 	return g
+}
+
+// replacesLostRoot reports whether the upstream cluster rejects this cluster's SVIDs until fresh signs. A cluster that
+// is only now moving under its upstream has no calls with it that could be failing.
+func (s *Service) replacesLostRoot(fresh *identity.Authority) bool {
+	active, ok := s.findAuthority(fresh.Kind, "", identity.AuthorityActive)
+	return ok && active.Upstream == fresh.Upstream && s.hasLostRoot(active)
+}
+
+// mountGate waits for the pods that mount the bundle. They get no time after a lost root, because calls are failing
+// already and the kubelets catch up by themselves.
+func (s *Service) mountGate(fresh *identity.Authority) gate {
+	switch {
+	case fresh.Kind == identity.AuthorityJWT:
+		return s.cfg.Gates.kubeletGate(fresh.Kind, fresh.ID)
+	case s.cfg.Gates.cfg.Holders.BringsRoot(fresh) && !s.replacesLostRoot(fresh):
+		return s.cfg.Gates.kubeletGate(fresh.Kind, string(fresh.Anchor()))
+	}
+	return gate{}
 }
 
 // chainGate has the waiter newChain, or none. The wait ends in time to replace the active authority before it expires.
@@ -46,7 +65,7 @@ func (s *Service) chainGate(ctx context.Context, fresh *identity.Authority, r *i
 	if !ok || fresh.Kind != identity.AuthorityX509 || r.Compromised || whyUnusable(active, g.at) != "" {
 		return g
 	}
-	if active.Upstream == fresh.Upstream && s.hasLostRoot(active) {
+	if s.replacesLostRoot(fresh) {
 		return g
 	}
 

@@ -124,27 +124,31 @@ func (u *upstreamLoop) acknowledge(ctx context.Context) (waits bool) {
 	return false
 }
 
-// awaitsFetches reports whether this cluster's own partners and ACME hosts still need time to fetch a new root or JWT
-// key. They also verify the upstream's workloads.
+// awaitsFetches reports whether this cluster's own partners, ACME hosts and kubelets still need time to fetch a new
+// root or JWT key. They also verify the upstream's workloads.
 func (u *upstreamLoop) awaitsFetches(now time.Time) bool {
 	active, ok := u.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
 	if !ok {
 		return false
 	}
-	isRecent := func(published time.Time, fetchTime time.Duration) bool {
-		return !published.After(now) && now.Sub(published) < fetchTime
+	// seen is zero for a key that is not new.
+	awaits := func(kind identity.AuthorityKind, key string, seen time.Time) bool {
+		if seen.IsZero() {
+			return false
+		}
+		fetchTime, _ := u.cfg.Gates.fetchTime(kind, true)
+		isRecent := !seen.After(now) && now.Sub(seen) < fetchTime
+		kubelets := u.cfg.Gates.kubeletGate(kind, key)
+		return isRecent || !kubelets.open()
 	}
 
 	u.noteRoots(active, now)
-	forRoots, _ := u.cfg.Gates.fetchTime(identity.AuthorityX509, true)
-	for _, published := range u.since {
-		if isRecent(published, forRoots) {
+	for root, seen := range u.since {
+		if awaits(identity.AuthorityX509, root, seen) {
 			return true
 		}
 	}
-
-	forKeys, _ := u.cfg.Gates.fetchTime(identity.AuthorityJWT, false)
 	return slices.ContainsFunc(u.upstreamBundle().JWT, func(k identity.JWTKey) bool {
-		return isRecent(u.upstream.publishedAt(k.ID), forKeys)
+		return awaits(identity.AuthorityJWT, k.ID, u.upstream.publishedAt(k.ID))
 	})
 }

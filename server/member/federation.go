@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/ca/federation"
-	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
@@ -83,30 +82,6 @@ func (m *member) exportsHandler() *exports.Handler {
 	}
 }
 
-// kubeletRefresh exceeds the time that a kubelet takes to write a changed bundle into its pods' volumes.
-const kubeletRefresh = 3 * time.Minute
-
-// trustBundleCache is how much longer a ClusterTrustBundle can take. The kubelet caches one that a pod mounts by name,
-// and a change does not clear that cache if the bundle has a signer, as ours does.
-const trustBundleCache = 5 * time.Minute
-
-// mountedBundleDelay returns how long a new key can take to reach a pod that mounts the published bundle. Such a pod
-// acknowledges nothing, and the members cannot tell whether one exists, so publishing is enough to cause the wait.
-//
-// The wait follows the settings and not the API server, so that all members give the same answer, even while the API
-// server is down or is being upgraded.
-func mountedBundleDelay(k *config.Kubernetes, kind identity.AuthorityKind) time.Duration {
-	switch {
-	case k.Cluster == "":
-		return 0
-	case k.Bundle.ClusterTrustBundle != config.BundleOff && kind == identity.AuthorityX509:
-		return trustBundleCache + kubeletRefresh
-	case k.Bundle.ConfigMap != config.BundleOff:
-		return kubeletRefresh
-	}
-	return 0
-}
-
 // requestingKubelets names the kube cluster whose kubelets request their pods' certificates, if there is one.
 func (m *member) requestingKubelets() string {
 	if k := &m.c.Kubernetes; k.PodCertificates {
@@ -118,14 +93,13 @@ func (m *member) requestingKubelets() string {
 // publishAhead returns how long a new key must be published before it signs. That applies whichever member's port
 // serves the keys.
 func (m *member) publishAhead(kind identity.AuthorityKind) time.Duration {
-	var wait time.Duration
 	switch {
 	case kind == identity.AuthorityX509:
-		wait = m.c.ACMEServer.PublishAhead
+		return m.c.ACMEServer.PublishAhead
 	case m.c.OIDC.Issuer != "":
-		wait = federation.PublishAhead(m.c.OIDC.MaxAge)
+		return federation.PublishAhead(m.c.OIDC.MaxAge)
 	}
-	return max(wait, mountedBundleDelay(&m.c.Kubernetes, kind))
+	return 0
 }
 
 // newPublisher makes the publisher if oidc.publish names a bucket, and returns what a rotation asks it. Otherwise it

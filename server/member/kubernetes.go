@@ -77,7 +77,7 @@ func (m *member) runControllers(ctx context.Context) {
 	control.Run(ctx, control.Config{
 		Kubernetes: m.c.Kubernetes, TrustDomain: m.td, AdminSocket: m.c.AdminSocket, State: m.store,
 		KubeStates: m.server.KubeStates, Federations: m.server.Federations, Rules: m.server,
-		Secrets: m.server, Signer: m.server, Faults: &m.controlFaults, Log: m.log, Verifier: m.pods,
+		Secrets: m.server, Signer: m.server, Faults: &m.controlFaults, Mounts: m.mounts, Log: m.log, Verifier: m.pods,
 	})
 }
 

@@ -85,7 +85,8 @@ type member struct {
 	public    *public.Ports
 	backups   *backups.Schedule  // nil: none are configured
 	publisher *publish.Publisher // nil without oidc.publish
-	webhook   *webhook.Webhook   // nil: the mesh is off
+	mounts    *publish.Mounts
+	webhook   *webhook.Webhook // nil: the mesh is off
 	tasks     task.Supervisor
 	closers   []io.Closer
 
@@ -208,8 +209,8 @@ func wallClock() time.Time { return time.Now().Round(0) }
 
 func newMember(c *config.Server, log *slog.Logger) *member {
 	return &member{
-		disk: newDiskSpace(c.DataDir),
-		c:    c, log: log, hooks: newHooks(), started: time.Now(), rival: make(chan error, 1),
+		disk: newDiskSpace(c.DataDir), mounts: publish.NewMounts(c.Kubernetes),
+		c: c, log: log, hooks: newHooks(), started: time.Now(), rival: make(chan error, 1),
 		refusals: refusals{self: c.Name}, openKMS: kmskey.Open,
 		timings: newTimings(), origins: origins.New(c.SharedPrefixes(), log),
 		bind: net.Listen, bindAdmin: rpc.ListenAdmin, highestLevel: store.Level,

@@ -12,7 +12,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/jwtsvid"
 
 	"countersign.io/countersign/ca/federation"
-	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 )
 
@@ -86,31 +85,6 @@ func TestOIDCIsServed(t *testing.T) {
 	} {
 		if got := c.m.publishAhead(c.kind); got != c.want {
 			t.Errorf("%s with issuer %q waits for %v", c.kind, c.m.c.OIDC.Issuer, got)
-		}
-	}
-}
-
-func TestARotationWaitsForWhatPodsCanMount(t *testing.T) {
-	const home = "cluster: main, namespace: ns"
-	for settings, want := range map[string]struct{ x509, jwt time.Duration }{
-		"":   {0, 0},
-		home: {8 * time.Minute, 3 * time.Minute},
-
-		home + ", bundle: {config_map: off}":                            {8 * time.Minute, 0},
-		home + ", bundle: {cluster_trust_bundle: off}":                  {3 * time.Minute, 3 * time.Minute},
-		home + ", bundle: {config_map: off, cluster_trust_bundle: off}": {0, 0},
-	} {
-		text := "version: 1\ntrust_domain: example.org\nname: a\nkubernetes: {" + settings + "}\n"
-		c, err := config.ParseServer("test", []byte(text))
-		if err != nil {
-			t.Fatal(err)
-		}
-
-		m := &member{c: c}
-		x509, jwt := m.publishAhead(identity.AuthorityX509), m.publishAhead(identity.AuthorityJWT)
-		if x509 != want.x509 || jwt != want.jwt {
-			t.Errorf("with {%s}, a root waits for %v and a JWT key for %v, want %v and %v",
-				settings, x509, jwt, want.x509, want.jwt)
 		}
 	}
 }

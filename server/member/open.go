@@ -242,7 +242,7 @@ func (m *member) replicate(ctx context.Context) error {
 				NameConstraint: c.CA.NameConstraint,
 				CheckCreate:    func(alg identity.Algorithm) error { return kmskey.CheckCreate(c.CA.Key, alg) },
 			},
-			Upstream: up, PublishAhead: m.publishAhead, Uploaded: m.newPublisher(),
+			Upstream: up, PublishAhead: m.publishAhead, Uploaded: m.newPublisher(), KubeletsNeed: m.mounts.TimeLeft,
 			Settle: c.CA.Settle, ConnectUpstream: m.connectUpstream,
 			Names: authority.Names{ACMEHost: m.certifiedACMEHost(), HashedSubject: c.X509HashedSubject},
 			Holders: server.Holders{

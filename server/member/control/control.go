@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/server/member/internal/publish"
 	"countersign.io/countersign/store"
 )
 
@@ -42,6 +43,7 @@ type Config struct {
 	Secrets     secretSource
 	Signer      podCertificateSigner
 	Faults      *Faults
+	Mounts      *publish.Mounts
 	Log         *slog.Logger
 	// Verifier is the member's *kube.Verifier. Without it, resources are followed even after the members were
 	// restored into another cluster.

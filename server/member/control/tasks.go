@@ -43,6 +43,7 @@ func (c Config) publishBundle(ctx context.Context, report func(string, error)) e
 	cfg.Bundle = controller.BundleConfig{
 		Current: c.State.Bundle, Data: c.bundleData, Roots: kube.BundlePEM, Namespace: k.Namespace,
 		ClusterTrustBundle: k.Bundle.ClusterTrustBundle != config.BundleOff, WorkloadRoots: kube.WorkloadsPEM,
+		WroteConfigMap: c.Mounts.WroteConfigMap, WroteTrustBundle: c.Mounts.WroteTrustBundle,
 	}
 	if k.Bundle.ConfigMap != config.BundleOff {
 		cfg.Bundle.ConfigMap = k.Bundle.ConfigMap
@@ -51,6 +52,7 @@ func (c Config) publishBundle(ctx context.Context, report func(string, error)) e
 }
 
 func (c Config) publishBundleElsewhere(ctx context.Context, report func(string, error)) error {
+	c.Mounts.ForgetOtherNamespaces()
 	cfg, err := c.controllerConfig(report)
 	if err != nil {
 		return err
@@ -58,7 +60,7 @@ func (c Config) publishBundleElsewhere(ctx context.Context, report func(string, 
 	k := c.Kubernetes
 	cfg.Bundle = controller.BundleConfig{
 		Current: c.State.Bundle, Data: c.bundleData, Roots: kube.BundlePEM, ConfigMap: k.Bundle.ConfigMap,
-		Namespace: k.Namespace, OthersOnly: true,
+		Namespace: k.Namespace, OthersOnly: true, WroteConfigMap: c.Mounts.WroteConfigMap,
 	}
 	if cfg.Bundle.Namespaces, err = kubesettings.Namespaces(k.Bundle.Namespaces); err != nil {
 		return err

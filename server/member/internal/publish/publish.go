@@ -1,5 +1,6 @@
 // Package publish keeps the OIDC discovery document and the JWT keys in a bucket, for verifiers that cannot reach the
-// members.
+// members. It tells a rotation since when the bucket has had a key, and does the same for the copies of the bundle that
+// the leader's controllers write into Kubernetes.
 //
 // Every member compares the bucket with its own state, and writes what differs. So each knows since when the bucket has
 // had a key, and a new leader needs no handover. A member writes only after a leader has confirmed its state. A write
@@ -16,6 +17,7 @@ import (
 	"log/slog"
 	"maps"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -61,14 +63,13 @@ type Publisher struct {
 	bucket  *bucket.Bucket // of this pass
 	keys    []byte         // the key set that the last complete pass found in the bucket
 
-	mu    sync.Mutex
-	since map[string]time.Time // by key ID: since when the bucket has had the key without a gap
-	fault error                // of the last pass
+	mu     sync.Mutex
+	record // of the bucket, by key ID
 }
 
 // New starts nothing.
 func New(cfg Config) *Publisher {
-	p := &Publisher{cfg: cfg, wake: retry.NewSignal(), since: map[string]time.Time{}}
+	p := &Publisher{cfg: cfg, wake: retry.NewSignal()}
 	p.buckets.Load = input.Roots("oidc.publish.ca_file", cfg.OIDC.Publish.CAFile)
 	p.buckets.Build = func(roots *x509.CertPool) (*bucket.Bucket, error) { return open(cfg.OIDC.Publish, roots) }
 	return p
@@ -98,14 +99,7 @@ func (p *Publisher) Run(ctx context.Context) {
 func (p *Publisher) Uploaded(keyID string) (time.Duration, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if at, ok := p.since[keyID]; ok {
-		return time.Since(at), nil
-	}
-	if p.fault != nil {
-		return 0, p.fault
-	}
-	return 0, errors.New("this member has not uploaded the public JWT key to the bucket that serves OIDC discovery " +
-		"(oidc.publish) yet")
+	return p.age(keyID)
 }
 
 // Degraded explains why the bucket may be out of date. A nil Publisher has nothing to explain.
@@ -138,12 +132,7 @@ func (p *Publisher) pass(ctx context.Context) error {
 	if p.fault = err; err != nil {
 		return err
 	}
-	maps.DeleteFunc(p.since, func(id string, _ time.Time) bool { return b.JWT[id] == nil })
-	for id := range b.JWT {
-		if _, ok := p.since[id]; !ok {
-			p.since[id] = time.Now()
-		}
-	}
+	p.confirm(slices.Collect(maps.Keys(b.JWT)), time.Now())
 	return nil
 }
 
