@@ -33,8 +33,10 @@ type ShareRequest struct {
 	Workloads  *v1.ListWorkloadsRequest  `protobuf:"bytes,4,opt,name=workloads,proto3" json:"workloads,omitempty"`
 	Surplus    bool                      `protobuf:"varint,5,opt,name=surplus,proto3" json:"surplus,omitempty"`
 	HoldersOf  string                    `protobuf:"bytes,20,opt,name=holders_of,json=holdersOf,proto3" json:"holders_of,omitempty"` // a SPIFFE ID
-	// With identities: the asker wants only the IDs that contain all words of this search, and drops any others.
-	Search        string `protobuf:"bytes,21,opt,name=search,proto3" json:"search,omitempty"`
+	// With identities: the asker wants only the IDs that contain all words of this search and match one of the patterns
+	// in within. It drops any others.
+	Search        string   `protobuf:"bytes,21,opt,name=search,proto3" json:"search,omitempty"`
+	Within        []string `protobuf:"bytes,22,rep,name=within,proto3" json:"within,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -116,6 +118,13 @@ func (x *ShareRequest) GetSearch() string {
 		return x.Search
 	}
 	return ""
+}
+
+func (x *ShareRequest) GetWithin() []string {
+	if x != nil {
+		return x.Within
+	}
+	return nil
 }
 
 // Share has the field that was asked for.
@@ -216,7 +225,7 @@ var File_api_member_v1_live_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_live_proto_rawDesc = "" +
 	"\n" +
-	"\x18api/member/v1/live.proto\x12\x15countersign.member.v1\x1a\x17api/admin/v1/live.proto\"\x81\x03\n" +
+	"\x18api/member/v1/live.proto\x12\x15countersign.member.v1\x1a\x17api/admin/v1/live.proto\"\x99\x03\n" +
 	"\fShareRequest\x12D\n" +
 	"\bactivity\x18\x01 \x01(\v2(.countersign.admin.v1.GetActivityRequestR\bactivity\x12K\n" +
 	"\n" +
@@ -227,7 +236,8 @@ const file_api_member_v1_live_proto_rawDesc = "" +
 	"\asurplus\x18\x05 \x01(\bR\asurplus\x12\x1d\n" +
 	"\n" +
 	"holders_of\x18\x14 \x01(\tR\tholdersOf\x12\x16\n" +
-	"\x06search\x18\x15 \x01(\tR\x06search\"\xa6\x03\n" +
+	"\x06search\x18\x15 \x01(\tR\x06search\x12\x16\n" +
+	"\x06within\x18\x16 \x03(\tR\x06within\"\xa6\x03\n" +
 	"\x05Share\x12:\n" +
 	"\bactivity\x18\x01 \x01(\v2\x1e.countersign.admin.v1.ActivityR\bactivity\x12L\n" +
 	"\n" +

@@ -231,12 +231,9 @@ func (s *Service) OwnShare(req *memberv1.ShareRequest, stream grpc.ServerStreami
 	if err := checkShareRequest(req); err != nil {
 		return err
 	}
-	wanted := &query{} // it has no words, so every ID matches
-	if req.Search != "" {
-		var err error
-		if wanted, err = parseQuery(&adminv1.SearchRequest{Text: req.Search}); err != nil {
-			return err
-		}
+	wanted, err := wantedIDs(req)
+	if err != nil {
+		return err
 	}
 
 	out := &share{}
@@ -271,15 +268,27 @@ func (s *Service) OwnShare(req *memberv1.ShareRequest, stream grpc.ServerStreami
 	return stream.Send(out)
 }
 
+// wantedIDs returns a function that reports whether the asker wants to hear of an ID.
+func wantedIDs(req *memberv1.ShareRequest) (func(id string) bool, error) {
+	if req.Search == "" {
+		return func(string) bool { return true }, nil
+	}
+	q, err := parseQuery(&adminv1.SearchRequest{Text: req.Search})
+	return func(id string) bool {
+		covers := func(p string) bool { return identity.Pattern(p).Matches(id) }
+		return q.without(q.all, id) == 0 && slices.ContainsFunc(req.Within, covers)
+	}, err
+}
+
 func (s *Service) ownIdentities(ctx context.Context, req *adminv1.ListIdentitiesRequest,
-	wanted *query) *adminv1.ListIdentitiesResponse {
+	wanted func(id string) bool) *adminv1.ListIdentitiesResponse {
 	page := newNamePage(req)
 	for w := range s.cfg.Agents.Workloads("") {
 		if ctx.Err() != nil {
 			break
 		}
 		for _, held := range s.heldIDs(w) {
-			if wanted.without(wanted.all, held.id) != 0 {
+			if !wanted(held.id) {
 				continue
 			}
 			row := page.row(held.id)

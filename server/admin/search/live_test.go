@@ -119,6 +119,17 @@ func TestOtherTeamsIDsDoNotAffectAScopedSearch(t *testing.T) {
 	}
 }
 
+func TestScopeWithoutIDsOrWithTooManyFindsNoHeldID(t *testing.T) {
+	w := newLiveWorld(t, podOf("1", "b/web", "x"))
+	for patterns, gap := range map[int]string{0: "m2", maxQuery: "not all SPIFFE IDs"} {
+		ctx := scope.With(t.Context(), scope.Set{{IDs: slices.Repeat([]identity.Pattern{td + "/b/*"}, patterns)}})
+		resp, err := w.Search(ctx, &adminv1.SearchRequest{Text: "web"})
+		if err != nil || len(resp.Groups) != 0 || len(resp.Gaps) != 1 || !strings.Contains(resp.Gaps[0], gap) {
+			t.Errorf("with %d patterns the search gives %v, %v, want only the gap %q", patterns, resp, err, gap)
+		}
+	}
+}
+
 func namesOfHits(resp *adminv1.SearchResponse) string {
 	var names []string
 	for _, g := range resp.Groups {

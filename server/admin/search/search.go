@@ -33,10 +33,7 @@ func (s *Service) Search(ctx context.Context, req *adminv1.SearchRequest) (*admi
 		services.sees = func(name string) bool { return seesService(set, name) }
 	}
 
-	gaps, err := s.searchHeld(ctx, q, ids)
-	if err != nil {
-		return nil, err
-	}
+	gaps := s.searchHeld(ctx, q, ids)
 	clusters, missing := s.cfg.Inventories(ctx)
 	gaps = append(gaps, missing...)
 
@@ -74,41 +71,27 @@ func seesService(set scope.Set, name string) bool {
 }
 
 // searchHeld finds the IDs that workloads and ACME clients hold. No record spells out those that a template gives.
-func (s *Service) searchHeld(ctx context.Context, q *query, ids *group) (gaps []string, _ error) {
-	ctx = skipmembers.Ensure(ctx) // so that all questions together wait only once for a member that is down
+func (s *Service) searchHeld(ctx context.Context, q *query, ids *group) []string {
+	ctx = skipmembers.Ensure(ctx) // so that both questions together wait only once for a member that is down
 	add := func(id, detail string) {
 		if q.without(q.all, id) == 0 {
 			ids.add(id, func() string { return detail })
 		}
 	}
 
-	// A member sends only its first matches, so each pattern of a scope gets a question that starts at that pattern.
-	// Other teams' IDs would otherwise displace the caller's own, and the gap would reveal that they match the text.
-	isCut := false
-	for _, pattern := range visiblePatterns(ctx) {
-		hasMore := false
-		ask := &memberv1.ShareRequest{
-			Identities: &adminv1.ListIdentitiesRequest{After: justBefore(pattern), Limit: maxRows}, Search: q.text,
-		}
-		silent, err := s.askShares(ctx, ask, func(p *share) {
-			if last := p.Identities.GetNext(); last != "" {
-				hasMore, isCut = true, isCut || pattern.Matches(last)
-			}
-			for _, row := range p.Identities.GetIdentities() {
-				add(row.Id, "held by a workload")
-			}
-		})
-		if err != nil {
-			return nil, err
-		}
-		gaps = append(gaps, silent...)
-		if !hasMore { // the answers have covered the later patterns too
-			break
-		}
+	// A member sends only its first matches, so it must apply the caller's scope itself. Other teams' IDs would
+	// otherwise displace the caller's own, and the gap would reveal that they match the text.
+	ask := &memberv1.ShareRequest{
+		Identities: &adminv1.ListIdentitiesRequest{Limit: maxRows}, Search: q.text, Within: visiblePatterns(ctx),
 	}
-
-	slices.Sort(gaps)
-	gaps = slices.Compact(gaps)
+	isCut := false
+	gaps, err := s.askShares(ctx, ask, func(p *share) {
+		isCut = isCut || p.Identities.GetNext() != ""
+		for _, row := range p.Identities.GetIdentities() {
+			add(row.Id, "held by a workload")
+		}
+	})
+	isCut = isCut || err != nil // the caller has more patterns than fit into a request
 	if isCut && !ids.More {
 		gaps = append(gaps, "not all SPIFFE IDs that workloads hold were searched. To list them, run: "+
 			"`countersign identity list`")
@@ -118,28 +101,21 @@ func (s *Service) searchHeld(ctx context.Context, q *query, ids *group) (gaps []
 	for id := range certificates {
 		add(id, "held by an ACME client")
 	}
-	return append(gaps, missing...), nil
+	return append(gaps, missing...)
 }
 
-// visiblePatterns returns the patterns of the IDs that the caller may see, in the order of their first IDs.
-func visiblePatterns(ctx context.Context) (patterns []identity.Pattern) {
+// visiblePatterns returns the patterns of the IDs that the caller may see.
+func visiblePatterns(ctx context.Context) (patterns []string) {
 	set, limited := scope.From(ctx)
 	if !limited {
-		return []identity.Pattern{"spiffe://*"}
+		return []string{"spiffe://*"}
 	}
 	for _, s := range set {
-		patterns = append(patterns, s.IDs...)
+		for _, p := range s.IDs {
+			patterns = append(patterns, string(p))
+		}
 	}
-	slices.Sort(patterns) // a star sorts before every character of an ID
 	return patterns
-}
-
-// justBefore returns a text that sorts before the IDs of a pattern, and after all earlier IDs. No character of an ID
-// sorts after the tilde.
-func justBefore(p identity.Pattern) string {
-	first := []byte(strings.TrimSuffix(string(p), "*"))
-	first[len(first)-1]--
-	return string(first) + "~"
 }
 
 func (s *Service) searchEntries(q *query, ids, entries *group) {
