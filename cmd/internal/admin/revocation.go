@@ -269,8 +269,9 @@ func enforcementRows(kind string, cutOff bool, r *adminv1.RevocationReport) (row
 		rows = append(rows, holderRows(r.TrustHolders)...)
 		add("not enforced by", "programs that verify SVIDs themselves, and federated trust domains, until the SVID "+
 			"expires")
-		add("restart these",
-			"Envoy, and programs that use the SDK's ServerTLS or ClientTLS, to close their open connections")
+		// The cluster cannot know who has such a connection, because any program with an SVID may have accepted one.
+		add("open connections", "Countersign's own proxy closes them. Restart any other proxy or program that an "+
+			"attacker may be connected to")
 		add("enforced by", "the members, %s and %s",
 			prose.Count(r.Agents, "agent", "agents"), prose.Count(r.Proxies, "proxy", "proxies"))
 	}
