@@ -3,6 +3,7 @@ package authority
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -305,7 +306,11 @@ func (g *gate) after(at, now time.Time, name, because string) {
 func (g *gate) members(c presence.Result, lacks func(presence.Report) string) {
 	for id, err := range c.Failed {
 		g.memberNames = append(g.memberNames, id)
-		g.waitMember(id, "cannot get the member's status: %v", err)
+		why := err.Error()
+		if errors.Is(err, identity.ErrUnavailable) { // the text may be gRPC's account of a broken connection
+			why = `it does not answer. Check it with "countersign cluster status"`
+		}
+		g.waitMember(id, "cannot get the member's status: %s", why)
 		g.markAbsent()
 	}
 	for _, r := range c.Reports {

@@ -143,7 +143,7 @@ func TestAckGate(t *testing.T) {
 		{"a member cannot be asked", func(r *rotor, _ *identity.Authority) {
 			r.Other("m2", nil)
 			delete(r.Others, "m2")
-		}, []string{"m2=cannot get the member's status"}},
+		}, []string{"m2=cannot get the member's status: it does not answer"}},
 		{"a member ends in the middle", func(r *rotor, _ *identity.Authority) {
 			r.Other("m2", nil)
 			r.Others["m2"] = func(*memberv1.ReportRequest) ([]*memberv1.ReportResponse, error) { return nil, nil }

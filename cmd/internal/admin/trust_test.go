@@ -57,7 +57,7 @@ func TestRotationLines(t *testing.T) {
   Waiting for: m2: it lasts
     Wait ends by: 2030-01-01T12:42:00Z (within 42 minutes)
   Waiting for: m3: it outlasts the deadline
-  Pausing: workloads need time (settling)`},
+  Waiting because: workloads need time (settling)`},
 		{&adminv1.Rotation{Phase: "activate", Gate: many, Deadline: in(-time.Hour)},
 			`Step 2 of 3: waiting until everyone trusts the new authority
   Deadline: 2030-01-01T11:00:00Z (passed)

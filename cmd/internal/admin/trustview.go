@@ -188,8 +188,8 @@ func gateRows(g *adminv1.Gate, deadline *timestamppb.Timestamp, now time.Time) [
 		switch {
 		case w.AgentName != "":
 			rows = append(rows, []string{"Waiting for:", "agent " + w.AgentName + ": " + w.Because})
-		case w.Name == "settling" || w.Name == "publishing": // these wait for nobody, but --ignore takes the name
-			rows = append(rows, []string{"Pausing:", w.Because + " (" + w.Name + ")"})
+		case slices.Contains(otherWaits, w.Name): // the name is only what --ignore takes
+			rows = append(rows, []string{"Waiting because:", w.Because + " (" + w.Name + ")"})
 		default:
 			rows = append(rows, []string{"Waiting for:", w.Name + ": " + w.Because})
 		}
