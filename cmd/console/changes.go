@@ -98,17 +98,17 @@ func (c *changes) last() uint64 {
 
 // outdates waits for a change that a finished load has not seen.
 func (c *changes) outdates(ctx context.Context, ld *load) {
+	on := ld.part.on
+	if ld.code == codes.PermissionDenied { // the records that the part would show make no difference
+		on = []kind{onRoles}
+	}
 	hasChanged := func(k kind) bool {
-		mayBeOwn := ld.rejected && (k == onRefusals || k == onAudit)
+		mayBeOwn := ld.refused && (k == onRefusals || k == onAudit) // following it would repeat the refusal forever
 		return c.kinds[k] > ld.seen && !mayBeOwn
 	}
 	c.until(ctx, func() bool {
-		// A denied call is itself a refusal, so following refusals would repeat it forever.
-		if ld.code == codes.PermissionDenied {
-			return false
-		}
-		return c.opened > ld.seen && (len(ld.part.on) > 0 || ld.code != codes.OK) ||
-			slices.ContainsFunc(ld.part.on, hasChanged)
+		hasReopened := c.opened > ld.seen && (len(on) > 0 || ld.code != codes.OK)
+		return hasReopened || slices.ContainsFunc(on, hasChanged)
 	})
 }
 

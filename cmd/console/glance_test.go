@@ -69,7 +69,7 @@ func TestFirstCardShowsAMemberThatIsDown(t *testing.T) {
 		{cluster(true), "2 of 2", false},
 		{cluster(false), "m2</bdi> is unhealthy:</strong> it cannot be reached", true},
 		{status.Error(codes.DeadlineExceeded, "late"), "is unknown", true},
-		{status.Error(codes.PermissionDenied, "a role in a scope"), "m1", false},
+		{status.Error(codes.PermissionDenied, "no role"), "is unknown", true}, // a role in a scope may ask
 	} {
 		withRig(t, func(r *rig) {
 			r.member.set("Status", &adminv1.StatusResponse{MemberId: "m1", LeaderId: "m1", Issuing: true})

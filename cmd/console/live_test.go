@@ -91,46 +91,41 @@ func TestChangesAreCoalesced(t *testing.T) {
 	})
 }
 
-func TestDeniedPartDoesNotFeedItself(t *testing.T) {
-	withRig(t, func(r *rig) {
-		r.member.set("ListEvents", status.Error(codes.PermissionDenied, "no role"))
-		r.enter()
-		tab := r.tab("overview")
-		r.member.changes <- changed(onRefusals)
-		time.Sleep(timeStep / 2)
-		if n := r.member.count("ListEvents"); n != 1 {
-			t.Errorf("%d calls", n)
-		}
-		r.member.set("ListEvents", refusal("visible now"))
-		time.Sleep(timeStep)
-		tab.expect("visible now")
-	})
-}
-
-func TestRejectedCallIsRepeatedOnlyAfterAChange(t *testing.T) {
+func TestRefusedCallBacksOff(t *testing.T) {
 	for _, c := range []struct {
 		page, method string
 		code         codes.Code
+		cure         kind
 	}{
-		{"identity?id=x", "DescribeIdentity", codes.InvalidArgument},
-		{"secret?name=shop/gone", "ShowSecret", codes.NotFound}, // the part does without this call
+		{"overview", "GetActivity", codes.PermissionDenied, onRoles},
+		{"explain?pod=shop/web", "ExplainEntries", codes.NotFound, onEntries},
+		{"identity?id=x", "DescribeIdentity", codes.InvalidArgument, onSecrets},
+		{"secret?name=shop/gone", "ShowSecret", codes.NotFound, onSecrets}, // the part does without this call
 	} {
 		withRig(t, func(r *rig) {
-			r.member.set(c.method, status.Error(c.code, "rejected"))
+			r.member.set(c.method, status.Error(c.code, "refused"))
 			r.enter()
 			r.tab(c.page)
-			time.Sleep(maxPause)
-			before := r.member.count(c.method)
+			time.Sleep(timeStep / 2)
+			wantCalls := func(want int, when string, during func()) {
+				before := r.member.count(c.method)
+				during()
+				if n := r.member.count(c.method) - before; n != want {
+					t.Errorf("%s has called %s %d times %s, want %d", c.page, c.method, n, when, want)
+				}
+			}
 
-			r.member.changes <- changed(onRefusals)
-			time.Sleep(3 * timeStep)
-			if n := r.member.count(c.method) - before; n != 0 {
-				t.Errorf("%s has repeated its rejected call %d times, want never", c.page, n)
-			}
-			r.member.changes <- changed(onSecrets)
-			if n := r.member.count(c.method) - before; n != 1 {
-				t.Errorf("%s has made %d calls after a change, want 1", c.page, n)
-			}
+			wantCalls(0, "after changes that cannot alter the answer", func() {
+				r.member.changes <- changed(onRefusals)
+				r.member.changes <- changed(onAudit)
+				r.member.changes <- changed(onAgents)
+			})
+			wantCalls(6, "in an hour", func() { time.Sleep(time.Hour) }) // after 1, 2, 4, 8, 16 and 32 minutes
+			wantCalls(1, "after a change that can", func() {
+				r.member.set(c.method, nil)
+				r.member.changes <- changed(c.cure)
+			})
+			wantCalls(3, "in three minutes without a refusal", func() { time.Sleep(3*timeStep + time.Second) })
 		})
 	}
 }

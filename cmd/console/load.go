@@ -47,15 +47,16 @@ type load struct {
 	source
 	seen  uint64        // the number of the last change before it began
 	pause time.Duration // from its end to the next load
-	done  chan struct{} // closed when the fields below are set
+	// refusedFor is how long the loads before this one have been refused without a break.
+	refusedFor time.Duration
+	done       chan struct{} // closed when the fields below are set
 
 	ended time.Time
 	data  any
 	code  codes.Code
 	html  template.HTML
-	// rejected says that a call named something invalid or missing, even if the part could do without it. The audit
-	// log records each such call as a refused admin command, so only a change of the cluster's records repeats it.
-	rejected bool
+	// refused says that the member refused a call, even if the part could do without it.
+	refused bool
 }
 
 // loadConn makes the calls of one load, one at a time.
@@ -66,26 +67,33 @@ type loadConn struct {
 
 func (c loadConn) Invoke(ctx context.Context, method string, req, res any, opts ...grpc.CallOption) error {
 	err := c.ClientConnInterface.Invoke(ctx, method, req, res, opts...)
-	if code := codeOf(err); code == codes.NotFound || code == codes.InvalidArgument {
-		c.ld.rejected = true
-	}
+	c.ld.refused = c.ld.refused || isRefusal(codeOf(err))
 	return err
 }
 
 func (ld *load) finished() bool { return retry.Closed(ld.done) }
 
+// isRefusal reports whether the member has answered a call with a no, which it would repeat if it were asked again.
+func isRefusal(code codes.Code) bool {
+	return code == codes.PermissionDenied || code == codes.NotFound || code == codes.InvalidArgument ||
+		code == codes.Unimplemented
+}
+
 // life returns how long after its end a load is repeated without any change; zero means never.
+//
+// The audit log records each refused call as a refused admin command, so an open tab must not repeat one every minute.
+// But no change announces every new answer, for example that a pod has started. A refused load therefore backs off: it
+// waits for as long as the refusal has already lasted.
 func (ld *load) life() time.Duration {
-	switch ld.code {
-	case codes.OK, codes.NotFound, codes.InvalidArgument:
-		if ld.rejected || !slices.Contains(ld.part.on, onTime) {
-			return 0
-		}
-		return timeStep
-	case codes.PermissionDenied, codes.Unimplemented:
-		return timeStep
+	switch {
+	case ld.code == codes.OK && !slices.Contains(ld.part.on, onTime):
+		return 0
+	case ld.code != codes.OK && !isRefusal(ld.code):
+		return retryAfter
+	case ld.refused:
+		return max(timeStep, ld.refusedFor)
 	}
-	return retryAfter
+	return timeStep
 }
 
 // loader runs loads, and lets all tabs share the newest one of each source.
@@ -120,21 +128,24 @@ func (l *loader) run(ctx context.Context) {
 
 // fresh returns a load that has not finished before now.
 func (l *loader) fresh(s source) *load {
-	return l.share(s, minPause, func(ld *load) bool { return !ld.finished() })
+	return l.share(&load{source: s, pause: minPause}, func(ld *load) bool { return !ld.finished() })
 }
 
 // latest returns the load that a page was made from, or a newer one.
 func (l *loader) latest(s source) *load {
-	return l.share(s, minPause, func(*load) bool { return true })
+	return l.share(&load{source: s, pause: minPause}, func(*load) bool { return true })
 }
 
 // after returns a load that is newer than old.
 func (l *loader) after(old *load) *load {
-	pause := minPause
+	next := &load{source: old.source, pause: minPause}
 	if time.Since(old.ended) < 2*old.rest() {
-		pause = min(2*old.pause, maxPause)
+		next.pause = min(2*old.pause, maxPause)
 	}
-	return l.share(old.source, pause, func(ld *load) bool { return ld != old })
+	if old.refused {
+		next.refusedFor = old.refusedFor + time.Since(old.ended)
+	}
+	return l.share(next, func(ld *load) bool { return ld != old })
 }
 
 // rest is how long a source is left alone after this load.
@@ -145,17 +156,18 @@ func (ld *load) rest() time.Duration {
 	return ld.pause
 }
 
-func (l *loader) share(s source, pause time.Duration, usable func(*load) bool) *load {
+// share returns the newest load of the same source if that is usable, and otherwise starts ld.
+func (l *loader) share(ld *load, usable func(*load) bool) *load {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	key := s.key()
-	if ld := l.newest[key]; ld != nil && usable(ld) {
-		return ld
+	key := ld.key()
+	if newest := l.newest[key]; newest != nil && usable(newest) {
+		return newest
 	}
 	if len(l.newest) >= maxLoads {
 		maps.DeleteFunc(l.newest, func(_ string, ld *load) bool { return ld.finished() })
 	}
-	ld := &load{source: s, seen: l.c.changes.last(), pause: pause, done: make(chan struct{})}
+	ld.seen, ld.done = l.c.changes.last(), make(chan struct{})
 	select {
 	case l.queue <- ld:
 		l.newest[key] = ld
@@ -192,6 +204,7 @@ func (l *loader) finish(ld *load, err error) {
 		body, err = l.c.render(ld.part.name, ld.data)
 	}
 	ld.ended, ld.code = time.Now(), codeOf(err)
+	ld.refused = ld.refused || isRefusal(ld.code) // the health check does not use loadConn
 	ld.html = l.c.frame(ld.part, section{Failure: explain(err), Body: body})
 	close(ld.done)
 }

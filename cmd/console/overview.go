@@ -7,7 +7,6 @@ import (
 	"strings"
 	"sync"
 
-	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -65,8 +64,7 @@ func loadOverviewStatus(ctx context.Context, r request) (any, error) {
 	}
 	cluster, err := c.ClusterStatus(ctx, &adminv1.Empty{})
 	s := overviewStatus{StatusResponse: own, Members: len(cluster.GetMembers())}
-	// The part "Members" shows the error. A role in a scope may not ask, which is no sign of trouble.
-	s.HealthUnknown = err != nil && codeOf(err) != codes.PermissionDenied
+	s.HealthUnknown = err != nil // the part "Members" shows the error
 	for _, m := range cluster.GetMembers() {
 		if m.Healthy {
 			s.Healthy++
