@@ -296,7 +296,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, RPC: s.rpc, Access: s.access, Clock: s.clock,
 		Ledger: s.ledger, Push: s.push, Open: c.Authority.Open, ForgetAfter: c.ForgetAgentsAfter,
 		Downstreams:  func(id string) []livesvids.Party { return s.authority.Downstreams(id) },
-		BeforeForget: s.databases.ForgetAgents,
+		BeforeForget: s.databases.ForgetAgents, KubeletsNeed: c.Authority.KubeletsNeed,
 	}))
 	if err != nil {
 		return err

@@ -54,6 +54,7 @@ type gate struct {
 	agents   []identity.Agent // all that were considered, for their names
 	// memberNames cannot stand for agents, because --ignore takes such a name for the member.
 	memberNames []string
+	leader      *presence.Report // see presence.Result.Leader
 }
 
 type waiter struct {
@@ -162,7 +163,7 @@ func (g *gate) toWire() *adminv1.Gate {
 // lacks it loses nothing.
 func (s *Gates) bundleGate(c presence.Result, sequence uint64, root rollout.KeptRoot, changeTo identity.Algorithm,
 	now time.Time) gate {
-	g := gate{at: now}
+	g := gate{at: now, leader: c.Leader}
 	g.members(c, func(r presence.Report) string {
 		if r.Sequence < sequence {
 			return fmt.Sprintf("the member does not have the new bundle yet (has sequence %d, needs %d)",

@@ -158,12 +158,13 @@ func (s *Gates) fetchTime(kind identity.AuthorityKind, newRoot bool) (longest ti
 	return longest, who
 }
 
-// kubeletGate waits until a root, or the JWT key with an ID, has had time to reach the pods that mount the bundle.
-func (s *Gates) kubeletGate(kind identity.AuthorityKind, key string) gate {
+// kubeletGate waits until a key has had time to reach the pods that mount the bundle. It takes the results of
+// KubeletsNeed.
+func (s *Gates) kubeletGate(left time.Duration, unpublished error) gate {
 	g := gate{at: s.cfg.Now()}
-	switch left, err := s.cfg.KubeletsNeed(kind, key); {
-	case err != nil:
-		g.wait(time.Time{}, publishing, "%v", err)
+	switch {
+	case unpublished != nil:
+		g.wait(time.Time{}, publishing, "%v", unpublished)
 	case left > 0:
 		g.wait(g.at.Add(left), publishing, "kubelets need time to refresh the bundle that pods mount")
 	}

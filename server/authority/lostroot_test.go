@@ -74,11 +74,11 @@ func TestALostRootIsReplacedWithoutWaitingForKubelets(t *testing.T) {
 		// The kubelets get their time while the root is trusted, and in a move to another upstream.
 		s.publish()
 		next := &identity.Authority{Kind: x509Kind, Cert: []byte("another root"), Upstream: first.Upstream}
-		waitsFor(t, s.srv.mountGate(next), "publishing=")
+		waitsFor(t, s.srv.mountGate(next, nil), "publishing=")
 		s.up.Rotate(t)
 		s.publish()
 		next.Upstream = "countersign:another"
-		waitsFor(t, s.srv.mountGate(next), "publishing=")
+		waitsFor(t, s.srv.mountGate(next, nil), "publishing=")
 
 		for range 30 {
 			s.run(time.Second)

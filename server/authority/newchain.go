@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authority/internal/chaintrial"
+	"countersign.io/countersign/server/authority/presence"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
@@ -31,7 +32,7 @@ func (s *Service) activationGate(ctx context.Context, fresh *identity.Authority,
 	algorithm.waiting = slices.DeleteFunc(algorithm.waiting, func(w waiter) bool {
 		return slices.ContainsFunc(g.waiting, func(other waiter) bool { return other.name == w.name })
 	})
-	for _, more := range []gate{s.chainGate(ctx, fresh, r), s.mountGate(fresh).of(r), algorithm} {
+	for _, more := range []gate{s.chainGate(ctx, fresh, r), s.mountGate(fresh, g.leader).of(r), algorithm} {
 		g.waiting = append(g.waiting, more.waiting...)
 		g.total, g.timed = g.total+len(more.waiting), g.timed || more.timed
 	}
@@ -47,14 +48,18 @@ func (s *Service) replacesLostRoot(fresh *identity.Authority) bool {
 
 // mountGate waits for the pods that mount the bundle. They get no time after a lost root, because calls are failing
 // already and the kubelets catch up by themselves.
-func (s *Service) mountGate(fresh *identity.Authority) gate {
-	switch {
-	case fresh.Kind == identity.AuthorityJWT:
-		return s.cfg.Gates.kubeletGate(fresh.Kind, fresh.ID)
-	case s.cfg.Gates.cfg.Holders.BringsRoot(fresh) && !s.replacesLostRoot(fresh):
-		return s.cfg.Gates.kubeletGate(fresh.Kind, string(fresh.Anchor()))
+//
+// Only the leader writes what they mount, so a follower goes by the leader's report. Without one, a follower's own
+// record shows no write, and the gate stays shut.
+func (s *Service) mountGate(fresh *identity.Authority, leader *presence.Report) gate {
+	gates := s.cfg.Gates
+	if fresh.Kind == identity.AuthorityX509 && (!gates.cfg.Holders.BringsRoot(fresh) || s.replacesLostRoot(fresh)) {
+		return gate{}
 	}
-	return gate{}
+	if leader != nil {
+		return gates.kubeletGate(leader.KubeletsNeed, leader.Unpublished)
+	}
+	return gates.kubeletGate(gates.cfg.KubeletsNeed(fresh.Kind, presence.MountedKey(fresh)))
 }
 
 // chainGate has the waiter newChain, or none. The wait ends in time to replace the active authority before it expires.

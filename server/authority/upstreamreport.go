@@ -138,7 +138,7 @@ func (u *upstreamLoop) awaitsFetches(now time.Time) bool {
 		}
 		fetchTime, _ := u.cfg.Gates.fetchTime(kind, true)
 		isRecent := !seen.After(now) && now.Sub(seen) < fetchTime
-		kubelets := u.cfg.Gates.kubeletGate(kind, key)
+		kubelets := u.cfg.Gates.kubeletGate(u.cfg.Gates.cfg.KubeletsNeed(kind, key))
 		return isRecent || !kubelets.open()
 	}
 

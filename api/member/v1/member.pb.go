@@ -436,13 +436,17 @@ type ReportResponse_Self struct {
 	SignsUnder     string                 `protobuf:"bytes,2,opt,name=signs_under,json=signsUnder,proto3" json:"signs_under,omitempty"` // ID of the authority of the kind; empty: it cannot sign
 	StartedAt      *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`    // it does not know who was connected before
 	// When the last ends of what it signed under the authority for others than agents and clusters below; of the kind jwt, for all.
-	Until         *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=until,proto3" json:"until,omitempty"`
-	KnowsSince    *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=knows_since,json=knowsSince,proto3" json:"knows_since,omitempty"` // it does not know what it signed before; absent: it knows all
-	LongestMs     int64                  `protobuf:"varint,6,opt,name=longest_ms,json=longestMs,proto3" json:"longest_ms,omitempty"`   // how long what it signs by entries can last
-	NoKey         string                 `protobuf:"bytes,7,opt,name=no_key,json=noKey,proto3" json:"no_key,omitempty"`                // why it could not sign under the authority; empty: it could, or that authority is not a prepared one
-	Now           *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=now,proto3" json:"now,omitempty"`                                 // by its clock, which started_at and seen_at are by too
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Until      *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=until,proto3" json:"until,omitempty"`
+	KnowsSince *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=knows_since,json=knowsSince,proto3" json:"knows_since,omitempty"` // it does not know what it signed before; absent: it knows all
+	LongestMs  int64                  `protobuf:"varint,6,opt,name=longest_ms,json=longestMs,proto3" json:"longest_ms,omitempty"`   // how long what it signs by entries can last
+	NoKey      string                 `protobuf:"bytes,7,opt,name=no_key,json=noKey,proto3" json:"no_key,omitempty"`                // why it could not sign under the authority; empty: it could, or that authority is not a prepared one
+	Now        *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=now,proto3" json:"now,omitempty"`                                 // by its clock, which started_at and seen_at are by too
+	// How much longer the prepared authority's key takes to reach the pods that mount the bundle, and why a copy of the
+	// bundle may lack that key. Only the leader writes those copies, so only its answer counts.
+	KubeletsNeedMs int64  `protobuf:"varint,9,opt,name=kubelets_need_ms,json=kubeletsNeedMs,proto3" json:"kubelets_need_ms,omitempty"`
+	Unpublished    string `protobuf:"bytes,10,opt,name=unpublished,proto3" json:"unpublished,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ReportResponse_Self) Reset() {
@@ -529,6 +533,20 @@ func (x *ReportResponse_Self) GetNow() *timestamppb.Timestamp {
 		return x.Now
 	}
 	return nil
+}
+
+func (x *ReportResponse_Self) GetKubeletsNeedMs() int64 {
+	if x != nil {
+		return x.KubeletsNeedMs
+	}
+	return 0
+}
+
+func (x *ReportResponse_Self) GetUnpublished() string {
+	if x != nil {
+		return x.Unpublished
+	}
+	return ""
 }
 
 // Party is an agent, or a cluster below.
@@ -714,10 +732,10 @@ const file_api_member_v1_member_proto_rawDesc = "" +
 	"\rReportRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x1c\n" +
 	"\tauthority\x18\x02 \x01(\tR\tauthority\x12\x1c\n" +
-	"\talgorithm\x18\x03 \x01(\tR\talgorithm\"\xa4\b\n" +
+	"\talgorithm\x18\x03 \x01(\tR\talgorithm\"\xf0\b\n" +
 	"\x0eReportResponse\x12>\n" +
 	"\x04self\x18\x01 \x01(\v2*.countersign.member.v1.ReportResponse.SelfR\x04self\x12E\n" +
-	"\aparties\x18\x02 \x03(\v2+.countersign.member.v1.ReportResponse.PartyR\aparties\x1a\xde\x02\n" +
+	"\aparties\x18\x02 \x03(\v2+.countersign.member.v1.ReportResponse.PartyR\aparties\x1a\xaa\x03\n" +
 	"\x04Self\x12'\n" +
 	"\x0fbundle_sequence\x18\x01 \x01(\x04R\x0ebundleSequence\x12\x1f\n" +
 	"\vsigns_under\x18\x02 \x01(\tR\n" +
@@ -730,7 +748,10 @@ const file_api_member_v1_member_proto_rawDesc = "" +
 	"\n" +
 	"longest_ms\x18\x06 \x01(\x03R\tlongestMs\x12\x15\n" +
 	"\x06no_key\x18\a \x01(\tR\x05noKey\x12,\n" +
-	"\x03now\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x03now\x1a\xa9\x04\n" +
+	"\x03now\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x03now\x12(\n" +
+	"\x10kubelets_need_ms\x18\t \x01(\x03R\x0ekubeletsNeedMs\x12 \n" +
+	"\vunpublished\x18\n" +
+	" \x01(\tR\vunpublished\x1a\xa9\x04\n" +
 	"\x05Party\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1c\n" +
 	"\tconnected\x18\x02 \x01(\bR\tconnected\x123\n" +

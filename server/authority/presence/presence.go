@@ -47,6 +47,8 @@ type Config struct {
 	Downstreams func(authority string) []livesvids.Party
 	// Open opens an authority's key.
 	Open func(identity.Authority) (crypto.Signer, error)
+	// KubeletsNeed is that of authority.GatesConfig.
+	KubeletsNeed func(kind identity.AuthorityKind, key string) (time.Duration, error) `part:"optional"`
 	// ForgetAfter is how long an agent may be absent; 0: for ever. It must be the same on every member, and at least
 	// MinAbsence, because it may include up to a week in which the cluster itself was down.
 	ForgetAfter time.Duration
@@ -141,6 +143,17 @@ type Report struct {
 	Longest   time.Duration
 	NoKey     string // why it could not sign with the prepared authority
 	Parties   []livesvids.Party
+	// KubeletsNeed and Unpublished are the results of Config.KubeletsNeed for the prepared authority.
+	KubeletsNeed time.Duration
+	Unpublished  error
+}
+
+// MountedKey names what the pods that mount the bundle need of an authority: its root (DER), or the ID of its JWT key.
+func MountedKey(a *identity.Authority) string {
+	if a.Kind == identity.AuthorityJWT {
+		return a.ID
+	}
+	return string(a.Anchor())
 }
 
 // OwnReport returns this member's report.
@@ -159,6 +172,9 @@ func (s *Service) OwnReport(kind identity.AuthorityKind, authority string) Repor
 		}
 		if err := s.CheckKeyOpens(&a); err != nil {
 			r.NoKey = rpc.ShortText(err.Error())
+		}
+		if s.cfg.KubeletsNeed != nil {
+			r.KubeletsNeed, r.Unpublished = s.cfg.KubeletsNeed(kind, MountedKey(&a))
 		}
 	}
 	r.Parties = append(s.cfg.Push.Parties(authority, longest, s.cfg.Now()), s.cfg.Downstreams(authority)...)
@@ -204,8 +220,11 @@ func (s *Service) Report(req *memberv1.ReportRequest,
 	msg := &memberv1.ReportResponse{Self: &memberv1.ReportResponse_Self{
 		BundleSequence: r.Sequence, SignsUnder: r.Signs, StartedAt: api.TimeToWire(r.StartedAt),
 		Until: api.TimeToWire(r.Until), KnowsSince: api.TimeToWire(r.Since), LongestMs: r.Longest.Milliseconds(),
-		NoKey: r.NoKey, Now: api.TimeToWire(s.cfg.Clock.Now()),
+		NoKey: r.NoKey, Now: api.TimeToWire(s.cfg.Clock.Now()), KubeletsNeedMs: r.KubeletsNeed.Milliseconds(),
 	}}
+	if r.Unpublished != nil {
+		msg.Self.Unpublished = rpc.ShortText(r.Unpublished.Error())
+	}
 	for i := range r.Parties {
 		p := &r.Parties[i]
 		msg.Parties = append(msg.Parties, &memberv1.ReportResponse_Party{
@@ -269,6 +288,10 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, req *memberv
 			// Its clock may have been set since it stored this time. The later value is the safe one.
 			r.Since, r.NoKey = times.Later(api.TimeFromWire(self.KnowsSince), toLocalTime(self.KnowsSince, off)),
 				rpc.ShortText(self.NoKey)
+			r.KubeletsNeed = time.Duration(self.KubeletsNeedMs) * time.Millisecond
+			if self.Unpublished != "" {
+				r.Unpublished = errors.New(rpc.ShortText(self.Unpublished))
+			}
 		} else if first {
 			return r, fmt.Errorf("%w: the member's report on CA key usage is malformed (it lacks the member's own "+
 				"status). This is probably a bug in Countersign", identity.ErrInvalid)
@@ -306,6 +329,7 @@ func toLocalTime(t *timestamppb.Timestamp, off time.Duration) time.Time {
 // counts.
 type Result struct {
 	Reports []Report
+	Leader  *Report          // nil: this member leads, knows no leader, or could not ask it
 	Failed  map[string]error // members that could not be asked
 	Parties map[string]livesvids.Party
 	Oldest  time.Time // since when all members that answered have been running
@@ -351,8 +375,13 @@ func (s *Service) askAll(ctx context.Context, req *memberv1.ReportRequest) Resul
 		})
 	}
 	wg.Wait()
+	members := s.cfg.Cluster.Members()
 	for i := range c.Reports {
 		r := &c.Reports[i]
+		leads := slices.ContainsFunc(members, func(m peers.MemberStatus) bool { return m.Leader && m.ID == r.Member })
+		if leads && r.Member != s.cfg.MemberID {
+			c.Leader = r
+		}
 		if r.StartedAt.After(c.Oldest) {
 			c.Oldest = r.StartedAt
 		}

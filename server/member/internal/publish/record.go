@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-var errNotYet = errors.New("this member has not confirmed a write of the key yet")
+var errNotYet = errors.New("no write of the key has been confirmed yet")
 
 // record holds since when one published copy of the keys has had each key. Its owner guards it with a lock.
 type record struct {
