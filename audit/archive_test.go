@@ -184,6 +184,30 @@ func TestSummaryRulesOutOtherIDs(t *testing.T) {
 	}
 }
 
+func TestSummaryServesSeveralIDs(t *testing.T) {
+	const present, absent = "spiffe://td/ns/shop/sa/web", "spiffe://td/ns/billing/sa/db"
+	s := summarize([]byte(`"` + present + `"`))
+	for _, c := range []struct {
+		text, other string
+		want        bool
+	}{{absent, present, true}, {present, absent, true}, {absent, absent + "2", false}} {
+		for _, f := range []Filter{
+			{Subject: c.text, SubjectAlso: []string{c.other}}, {Who: c.text, WhoAlso: []string{c.other}},
+		} {
+			if got := f.blockFilter()(s); got != c.want {
+				t.Errorf("%+v: the block passes: %t, want %t", f, got, c.want)
+			}
+		}
+	}
+	for _, f := range []Filter{
+		{Subject: absent, SubjectAlso: []string{"web"}}, {Who: "web", WhoAlso: []string{absent}},
+	} {
+		if f.blockFilter() != nil {
+			t.Errorf("%+v uses the index, although one of its texts is not an ID", f)
+		}
+	}
+}
+
 // The sample was written by version 1 of the format, and must never be written again.
 func TestArchiveSample(t *testing.T) {
 	const name = "audit-00000000000000000001.jsonl.zst"

@@ -115,20 +115,36 @@ func (s summary) mayHave(prefixes []uint64) bool {
 	return true
 }
 
-// blockFilter returns a test that is false only for a block in which the filter matches no record. It returns nil if
-// the filter names no SPIFFE ID, because summaries then cannot help.
-func (f *Filter) blockFilter() func(summary) bool {
-	prefixes := func(text string) []uint64 {
-		if id, ok := strings.CutPrefix(text, scheme); ok {
-			return appendPrefixHashes(nil, leadingID([]byte(id)))
+// mayHaveAny reports whether the block may have all prefixes of one of the IDs. Without IDs, it rules nothing out.
+func (s summary) mayHaveAny(ids [][]uint64) bool {
+	return len(ids) == 0 || slices.ContainsFunc(ids, s.mayHave)
+}
+
+// prefixesOfIDs returns the hashes of the prefixes of each text, or nil unless all texts begin like a SPIFFE ID.
+func prefixesOfIDs(text string, others ...string) (all [][]uint64) {
+	for _, text := range append([]string{text}, others...) {
+		id, isID := strings.CutPrefix(text, scheme)
+		prefixes := appendPrefixHashes(nil, leadingID([]byte(id)))
+		if !isID || len(prefixes) == 0 {
+			return nil
 		}
-		return nil
+		all = append(all, prefixes)
 	}
-	id, who, subject, wantsID := prefixes(f.Identity), prefixes(f.Who), prefixes(f.Subject), f.wantsID()
-	if len(id)+len(who)+len(subject) == 0 || len(f.WhoAlso)+len(f.SubjectAlso) > 0 {
+	return all
+}
+
+// blockFilter returns a test that is false only for a block in which the filter matches no record. It returns nil if
+// the filter requires no SPIFFE ID, because summaries then cannot help.
+func (f *Filter) blockFilter() func(summary) bool {
+	id, wantsID := prefixesOfIDs(f.Identity), f.wantsID()
+	who, subject := prefixesOfIDs(f.Who, f.WhoAlso...), prefixesOfIDs(f.Subject, f.SubjectAlso...)
+	if len(id)+len(who)+len(subject) == 0 {
 		return nil
 	}
 	return func(s summary) bool {
-		return !s.intact() || s.mayHave(id) && s.mayHave(who) && (s.mayHave(subject) || wantsID && s[0] == 1)
+		if !s.intact() {
+			return true
+		}
+		return s.mayHaveAny(id) && s.mayHaveAny(who) && (s.mayHaveAny(subject) || (wantsID && s[0] == 1))
 	}
 }
