@@ -95,7 +95,7 @@ func (r *reader) tail(n int, f func([]byte) error) error {
 	var stopped error
 	err := r.backwards(0, func(lines []byte) (more bool) {
 		r.noteReached(lines)
-		for len(lines) > 0 && len(newest) < n {
+		for wanted := end == 0 || r.mayMatch(lines); wanted && len(lines) > 0 && len(newest) < n; {
 			var line []byte
 			if lines, line = cutLastLine(lines); end == 0 {
 				end, _, _ = parsePrefix(line)
@@ -243,18 +243,25 @@ func bisect(file io.ReaderAt, size int64, before uint64, buf []byte) (low, end i
 	return low, end
 }
 
+// These texts precede the values of the fields that are read without parsing a line.
+const timeField, actionField, outcomeField = `,"time":"`, `,"action":"`, `,"outcome":"`
+
 // KindOf returns the action and the outcome of a line, at a small part of the cost of Parse. No string in a line holds
 // a bare quote, so the first match is the record's own field.
 func KindOf(line []byte) (Action, Outcome) {
-	_, rest, _ := bytes.Cut(line, []byte(`,"action":"`))
-	action, rest, _ := bytes.Cut(rest, []byte(`","outcome":"`))
-	outcome, _, _ := bytes.Cut(rest, []byte{'"'})
-	return Action(action), Outcome(outcome)
+	return Action(fieldOf(line, actionField)), Outcome(fieldOf(line, outcomeField))
+}
+
+// fieldOf returns the text from the first occurrence of a field's start up to the next quote.
+func fieldOf(line []byte, start string) []byte {
+	_, rest, _ := bytes.Cut(line, []byte(start))
+	value, _, _ := bytes.Cut(rest, []byte{'"'})
+	return value
 }
 
 // TimeOf returns the time of a line as cheaply as KindOf returns its kind. That of a damaged line may be zero.
 func TimeOf(line string) time.Time {
-	_, rest, _ := strings.Cut(line, `,"time":"`)
+	_, rest, _ := strings.Cut(line, timeField)
 	text, _, _ := strings.Cut(rest, `"`)
 	t, _ := time.Parse(time.RFC3339Nano, text)
 	return t

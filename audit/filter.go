@@ -29,9 +29,17 @@ type Filter struct {
 }
 
 // empty reports whether the filter matches every line, so that lines need not be parsed.
-func (f *Filter) empty() bool {
-	return !f.hasPeriod() && len(f.Actions) == 0 && f.Outcome == "" &&
-		f.Who == "" && f.Subject == "" && f.Identity == ""
+func (f *Filter) empty() bool { return !f.hasPeriod() && f.onlyPeriod() }
+
+// onlyPeriod reports whether the filter matches every line of its period.
+func (f *Filter) onlyPeriod() bool {
+	return len(f.Actions) == 0 && f.Outcome == "" && f.Who == "" && f.Subject == "" && f.Identity == ""
+}
+
+func (f *Filter) selectsAction(action Action) bool {
+	return len(f.Actions) == 0 || slices.ContainsFunc(f.Actions, func(a Action) bool {
+		return action == a || (strings.HasSuffix(string(a), ".") && strings.HasPrefix(string(action), string(a)))
+	})
 }
 
 // Match reports whether the filter selects a record.
@@ -39,12 +47,7 @@ func (f *Filter) Match(r *Record) bool {
 	if !f.inPeriod(r.Time) && !f.reportedLate(r) {
 		return false
 	}
-	if len(f.Actions) > 0 && !slices.ContainsFunc(f.Actions, func(a Action) bool {
-		return r.Action == a || strings.HasSuffix(string(a), ".") && strings.HasPrefix(string(r.Action), string(a))
-	}) {
-		return false
-	}
-	if f.Outcome != "" && r.Outcome != f.Outcome {
+	if !f.selectsAction(r.Action) || (f.Outcome != "" && r.Outcome != f.Outcome) {
 		return false
 	}
 	if f.Identity != "" && r.Who.ID != f.Identity && !slices.Contains(r.Subjects, f.Identity) {
@@ -100,7 +103,7 @@ func hasSerial(serial, text string) bool {
 
 // spellings returns a text, the one that it has as a part of a serial number, and its other spellings.
 func spellings(text string, others []string) []string {
-	all := append([]string{text}, others...)
+	all := slices.Compact(append([]string{text}, others...))
 	if part := serialPart(text); part != "" && part != text {
 		return append(all, part)
 	}

@@ -162,8 +162,6 @@ func (f *logFile) lastTime() time.Time {
 
 // timeOfLine is TimeOf for bytes.
 func timeOfLine(line []byte) time.Time {
-	_, rest, _ := bytes.Cut(line, []byte(`,"time":"`))
-	text, _, _ := bytes.Cut(rest, []byte{'"'})
-	t, _ := time.Parse(time.RFC3339Nano, string(text))
+	t, _ := time.Parse(time.RFC3339Nano, string(fieldOf(line, timeField)))
 	return t
 }

@@ -110,6 +110,27 @@ func TestSearchReadsOnlyItsPeriod(t *testing.T) {
 	}
 }
 
+// A search that has only a period does not parse the records within it, so the chain alone must reveal a change.
+func TestSearchOfAPeriodChecksTheChain(t *testing.T) {
+	l := logWithTimes(t, false, hourly)
+	search := func() (found []uint64, damaged bool) {
+		q := Query{Filter: Filter{Since: hourly(10), Until: hourly(20)}, Cursor: &Cursor{}}
+		return must(seqs(l, q))(t), q.Cursor.Damaged
+	}
+	if found, damaged := search(); len(found) != 10 || damaged {
+		t.Fatalf("found the records %v, damage %t; want ten and no damage", found, damaged)
+	}
+
+	path := l.files.path(must(listFiles(l.dir))(t)[0])
+	text := strings.Replace(string(must(os.ReadFile(path))(t)), `"count":15,`, `"count":1x,`, 1)
+	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if found, damaged := search(); len(found) != 10 || !damaged {
+		t.Errorf("after a change, found the records %v, damage %t; want ten and the damage", found, damaged)
+	}
+}
+
 func TestSearchSaysHowFarItHasCome(t *testing.T) {
 	l := logWithTimes(t, true, hourly)
 	for _, f := range []Filter{{}, {Subject: "spiffe://td/w"}} {

@@ -49,7 +49,7 @@ const idleInterval = 500 * time.Millisecond
 
 // Query calls f with each matching line of this member's files, in order and without the newline. With Follow it
 // continues until ctx ends. It reads only durable records, and a slow f does not block the writer. It skips files that
-// retention deletes meanwhile. Damaged lines are passed to f only if the filter is empty.
+// retention deletes meanwhile. Damaged lines are passed to f only if the filter has nothing but a period.
 //
 // It continues after a damaged part of a compressed file, and reports that in the cursor. Without a cursor it returns
 // the error at the end, in place of following. With an empty filter it also checks the indexes, for audit verify.
@@ -345,10 +345,18 @@ func (r *reader) selects(line []byte) bool {
 	if r.filter.empty() {
 		return true
 	}
+	// The action is near the start of a line, so it is cheaper to test than a name, which may be anywhere.
+	if len(r.filter.Actions) > 0 && !r.filter.selectsAction(Action(fieldOf(line, actionField))) {
+		return false
+	}
 	if !r.mayMatch(line) {
 		return false
 	}
-	if t := timeOfLine(line); !t.IsZero() && !r.filter.inPeriod(t) && !r.filter.justAfter(t) {
+	switch t := timeOfLine(line); {
+	case t.IsZero(): // Parse reports the damage
+	case r.filter.inPeriod(t) && r.filter.onlyPeriod():
+		return true
+	case !r.filter.inPeriod(t) && !r.filter.justAfter(t):
 		return false
 	}
 	rec, err := Parse(line)
