@@ -274,6 +274,21 @@ func TestSearchGoesOnWithoutOwnFiles(t *testing.T) {
 	})
 }
 
+func TestSearchFindsItsFurtherTextsAtEveryMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, "a", "b")
+		c.mint("a1 a2 b1 b2 b3")
+		logs := logsearch.Logs{Query: c.members["a"].QueryCluster}
+		var found []string
+		keep := func(r *audit.Record) { found = append(found, r.Subjects...) }
+		gaps := logs.SearchAlso(t.Context(), logsearch.Aliases{Subject: []string{"a2", "b3"}}, keep,
+			&adminv1.AuditQuery{Subject: "b1", Actions: []string{string(audit.MintJWT)}})
+		if want := []string{"a2", "b1", "b3"}; !slices.Equal(found, want) || len(gaps) > 0 {
+			t.Errorf("found %q with the gaps %q, want %q and no gap", found, gaps, want)
+		}
+	})
+}
+
 func TestFollowOutlastsMembersAndConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, a := newCluster(t, "a", "b", "c", "d"), &answer{}

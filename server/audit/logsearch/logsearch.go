@@ -43,7 +43,7 @@ func (l *Logs) Missing(since time.Time) []string {
 	return l.KnownGaps(since)
 }
 
-// searchKey marks the context of a search, whose texts are never names of people.
+// searchKey marks the context of a search, and holds its Aliases. The texts of a search are never names of people.
 type searchKey struct{}
 
 // InSearch reports whether a query comes from Search.
@@ -52,7 +52,14 @@ func InSearch(ctx context.Context) bool { return ctx.Value(searchKey{}) != nil }
 // Search runs the queries concurrently, and calls each, one at a time, with the records that match and have a subject.
 // It says what may be missing.
 func (l *Logs) Search(ctx context.Context, each func(*audit.Record), queries ...*adminv1.AuditQuery) (gaps []string) {
-	ctx, cancel := peers.WithinDeadline(context.WithValue(ctx, searchKey{}, true), searchTime)
+	return l.SearchAlso(ctx, Aliases{}, each, queries...)
+}
+
+// SearchAlso is Search with further texts that may match in place of each query's own. Every query is a pass over the
+// logs, so one query with several texts costs less than a query for each.
+func (l *Logs) SearchAlso(ctx context.Context, also Aliases, each func(*audit.Record),
+	queries ...*adminv1.AuditQuery) (gaps []string) {
+	ctx, cancel := peers.WithinDeadline(context.WithValue(ctx, searchKey{}, also), searchTime)
 	defer cancel()
 	found := &results{ctx: ctx, each: each}
 	var running sync.WaitGroup

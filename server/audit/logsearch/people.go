@@ -122,18 +122,21 @@ func (p *Person) add(login *audit.Record) {
 	}
 }
 
-// Aliases are the IDs of the people whom the two texts of a query name.
+// Aliases are other texts for the two texts of a query, such as the IDs of the people whom they name.
 type Aliases struct {
 	Who, Subject []string
 	Gaps         []string // beyond those that the query will report itself
 }
 
-// Aliases looks up the texts of an admin's query. Nil Logs know nobody.
+// Aliases looks up the texts of an admin's query. Nil Logs know nobody. A query from SearchAlso has brought its own.
 func (l *Logs) Aliases(ctx context.Context, who, subject string) (a Aliases) {
+	if also, inSearch := ctx.Value(searchKey{}).(Aliases); inSearch {
+		return also
+	}
 	mayBeName := func(text string) bool {
 		return text != "" && !strings.Contains(text, "/") && (strings.Contains(text, "@") || l.HasLogins())
 	}
-	if l == nil || InSearch(ctx) || (!mayBeName(who) && !mayBeName(subject)) {
+	if l == nil || (!mayBeName(who) && !mayBeName(subject)) {
 		return a
 	}
 	people, gaps := l.People(ctx)

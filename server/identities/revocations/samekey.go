@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/times"
+	"countersign.io/countersign/server/audit/logsearch"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/calls/skipmembers"
 	"countersign.io/countersign/server/change/effects"
@@ -117,7 +118,8 @@ func (s *Service) siblings(ctx context.Context, r *revocation.Record, h *history
 	}
 
 	found := map[string]sibling{}
-	gaps = s.cfg.Logs.Search(ctx, func(e *audit.Record) {
+	queries, also := siblingQueries(r, h)
+	gaps = s.cfg.Logs.SearchAlso(ctx, also, func(e *audit.Record) {
 		c, ok := certificateOf(e)
 		if !ok || c.serial == r.Key() || c.id == r.Key() || len(found) == maxSiblings {
 			return
@@ -125,7 +127,7 @@ func (s *Service) siblings(ctx context.Context, r *revocation.Record, h *history
 		if match, ok := h.leaked.siblingOf(c, r.CreatedAt); ok && !s.isRevoked(c) {
 			found[c.serial] = match
 		}
-	}, siblingQueries(h)...)
+	}, queries...)
 	if len(found) == maxSiblings || h.leaked.count == maxServed {
 		gaps = append(gaps, "too many certificates have the revoked keys. Revoke the workloads' other SPIFFE IDs")
 	}
@@ -133,23 +135,25 @@ func (s *Service) siblings(ctx context.Context, r *revocation.Record, h *history
 }
 
 // siblingQueries keeps the search short for the usual case. Agents and sidecars make a key for each request, so no
-// older certificate has it. Whoever mints, or orders by ACME, chooses the key and may have used it before.
-func siblingQueries(h *history) []*adminv1.AuditQuery {
+// older certificate has it. Whoever mints, or orders by ACME, chooses the key and may have used it before, for a
+// certificate that was still valid at the revocation.
+func siblingQueries(r *revocation.Record, h *history) (all []*adminv1.AuditQuery, also logsearch.Aliases) {
 	from := h.leaked.first.Add(-sameRequest)
 	issues, mints := []audit.Action{audit.IssueX509}, []audit.Action{audit.MintX509}
 
-	var all []*adminv1.AuditQuery
+	ordered := query(times.Earlier(from, r.CreatedAt.Add(-identity.MaxACMETTL)), "", issues)
+	ordered.Who = acmeAccount
 	if len(h.workloads.keys) > 0 {
 		ofWorkloads := query(from, "", issues)
 		ofWorkloads.Who = h.workloads.filter()
 		all = append(all, ofWorkloads)
+		ordered.Until = ofWorkloads.Since // that query also finds the later orders, by the alias below
 	}
 	if !h.leaked.chosen {
-		return append(all, query(from, "", mints))
+		return append(all, query(from, "", mints)), logsearch.Aliases{}
 	}
-	ordered := query(from.Add(-identity.MaxACMETTL), "", issues)
-	ordered.Who = acmeAccount
-	return append(all, ordered, query(from.Add(-identity.MaxX509TTL), "", mints))
+	minted := query(times.Earlier(from, r.CreatedAt.Add(-identity.MaxX509TTL)), "", mints)
+	return append(all, ordered, minted), logsearch.Aliases{Who: []string{acmeAccount}}
 }
 
 func (s *Service) isRevoked(c certificate) bool {

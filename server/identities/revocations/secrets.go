@@ -8,10 +8,10 @@ import (
 	"time"
 
 	"countersign.io/countersign/api"
-	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/server/audit/logsearch"
 )
 
 // A workload gets a secret once, and keeps it beside its key for as long as it runs. So a thief may know every secret
@@ -19,6 +19,9 @@ import (
 
 // reportLag is how much later than a read its agent may report it.
 const reportLag = 5 * time.Minute
+
+// maxTexts is how many texts a search looks for in each line. With more, it is faster to parse all deliveries.
+const maxTexts = 16
 
 // byIDAlone are the kinds of callers whose records name an ID, and not the workload that got the value: clients of
 // Vault's port with an SVID, and resources that copy a secret into Kubernetes.
@@ -82,7 +85,7 @@ func (s *Service) exposure(ctx context.Context, r *revocation.Record, h *history
 			return
 		}
 		ours := isOf(r, e.Who.ID) || slices.Contains(agents, e.Who.ID) || h.workloads.keys[workloadKey(e)]
-		if slices.Contains(issuances, e.Action) {
+		if slices.Contains(workloadIssuances, e.Action) {
 			if ours && e.Subjects[0] != r.ID && len(ids) < maxServed {
 				ids[e.Subjects[0]] = true
 			}
@@ -98,20 +101,16 @@ func (s *Service) exposure(ctx context.Context, r *revocation.Record, h *history
 			}
 		}
 	}
-	gaps = append(gaps, s.cfg.Logs.Search(ctx, take, exposureQueries(r, h, agents)...)...)
+	gaps = append(gaps, s.searchHolders(ctx, r, textsOfHolders(r, h, agents), take, workloadIssuances...)...)
+	out.ids = slices.Sorted(maps.Keys(ids))
 	if len(ids) > 0 {
-		q := query(ever(), "", deliveries)
-		if len(ids) == 1 {
-			q.Subject = slices.Collect(maps.Keys(ids))[0]
-		}
-		q.Until = api.TimeToWire(r.CreatedAt.Add(reportLag))
-		gaps = append(gaps, s.cfg.Logs.Search(ctx, take, q)...)
+		gaps = append(gaps, s.searchHolders(ctx, r, out.ids, take)...)
 	}
 	if len(ids) == maxServed || len(h.workloads.keys) == maxServed {
 		gaps = append(gaps, "there are too many workloads to find all secrets that they read. Use \"countersign "+
 			"audit query\"")
 	}
-	out.secrets, out.ids, out.gaps = slices.Sorted(maps.Keys(names)), slices.Sorted(maps.Keys(ids)), gaps
+	out.secrets, out.gaps = slices.Sorted(maps.Keys(names)), gaps
 	return out
 }
 
@@ -143,33 +142,28 @@ func (s *Service) agentsOf(r *revocation.Record) (ids, gaps []string) {
 	return ids, gaps
 }
 
-// exposureQueries splits the log at the last day. A search begins with the oldest records, so that day has its own
-// in case time runs out.
-func exposureQueries(r *revocation.Record, h *history, agents []string) (all []*adminv1.AuditQuery) {
-	add := func(since, until time.Time, subject, who string, actions []audit.Action) {
-		q := query(since, subject, actions)
-		q.Who, q.Until = who, api.TimeToWire(until)
-		all = append(all, q)
+// textsOfHolders returns texts of which every record of a covered holder has at least one.
+func textsOfHolders(r *revocation.Record, h *history, agents []string) []string {
+	switch id := idOf(r); {
+	case identity.IsPerson(id):
+		return []string{id.TrustDomain().IDString() + "/" + identity.ReservedPath + "/person/"}
+	case len(agents) > 0:
+		return agents
+	case len(h.workloads.keys) > 0:
+		return []string{h.workloads.filter(), r.ID}
 	}
-	recent, end := r.CreatedAt.Add(-identity.MaxX509TTL), r.CreatedAt.Add(reportLag)
-	if identity.IsPerson(idOf(r)) {
-		const anyPerson = "/" + identity.ReservedPath + "/person/"
-		add(recent, end, "", anyPerson, deliveries)
-		add(ever(), recent, "", anyPerson, deliveries)
-		return all
-	}
+	return []string{r.ID}
+}
 
-	add(recent, end, r.ID, "", deliveries)
-	if len(agents) == 0 {
-		add(ever(), recent, r.ID, "", deliveries)
+// searchHolders reads the records that have any of the texts, from before a revocation: all deliveries, and the further
+// actions of the last day. A search begins with the oldest records, so that day has its own in case time runs out.
+func (s *Service) searchHolders(ctx context.Context, r *revocation.Record, texts []string, each func(*audit.Record),
+	further ...audit.Action) (gaps []string) {
+	if len(texts) > maxTexts {
+		texts = []string{""}
 	}
-	actors := agents
-	if len(agents) == 0 && len(h.workloads.keys) > 0 {
-		actors = []string{h.workloads.filter()}
-	}
-	for _, who := range actors {
-		add(recent, end, "", who, slices.Concat(deliveries, issuances))
-		add(ever(), recent, "", who, deliveries)
-	}
-	return all
+	dayBefore := r.CreatedAt.Add(-identity.MaxX509TTL)
+	older, recent := query(ever(), texts[0], deliveries), query(dayBefore, texts[0], slices.Concat(deliveries, further))
+	older.Until, recent.Until = api.TimeToWire(dayBefore), api.TimeToWire(r.CreatedAt.Add(reportLag))
+	return s.cfg.Logs.SearchAlso(ctx, logsearch.Aliases{Subject: texts}, each, recent, older)
 }

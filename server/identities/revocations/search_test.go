@@ -1,0 +1,129 @@
+package revocations
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/server/audit/logsearch"
+)
+
+const (
+	searchTD = "spiffe://example.org"
+	day      = 24 * time.Hour
+)
+
+// logsWith returns logs that answer each query with the events that it selects.
+func logsWith(events []audit.Event) *logsearch.Logs {
+	logs := &logsearch.Logs{}
+	logs.Query = func(q *adminv1.AuditQuery, out grpc.ServerStreamingServer[adminv1.ClusterRecords]) error {
+		f := audit.Filter{
+			Since: api.TimeFromWire(q.Since), Until: api.TimeFromWire(q.Until), Who: q.Who, Subject: q.Subject,
+		}
+		for _, a := range q.Actions {
+			f.Actions = append(f.Actions, audit.Action(a))
+		}
+		logs.Aliases(out.Context(), q.Who, q.Subject).AddTo(&f)
+
+		found := &adminv1.ClusterRecords{}
+		for _, e := range events {
+			r := &audit.Record{Seq: 1, Member: "m1", Event: e}
+			r.Outcome = audit.OK
+			if f.Match(r) {
+				found.Lines = append(found.Lines, r.Line())
+			}
+		}
+		return out.Send(found)
+	}
+	return logs
+}
+
+func TestExposureCoversEveryIDOfTheHolders(t *testing.T) {
+	r := &revocation.Record{ID: searchTD + "/web", Revision: 5, CreatedAt: time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)}
+	agent, client := audit.Who{Kind: "agent", ID: searchTD + "/countersign/agent/a"}, audit.Who{Kind: "workload"}
+	ours, stranger := []string{"k8s:pod-uid:1"}, []string{"k8s:pod-uid:10"}
+
+	for _, otherIDs := range []int{1, 2, maxTexts + 1} {
+		var events []audit.Event
+		add := func(ago time.Duration, action audit.Action, who audit.Who, workload []string, subjects ...string) {
+			events = append(events, audit.Event{
+				Time: r.CreatedAt.Add(-ago), Action: action, Who: who, Workload: workload, Subjects: subjects,
+			})
+		}
+		var last string
+		for i := range otherIDs {
+			last = fmt.Sprintf("%s/other-%02d", searchTD, i)
+			add(time.Hour, audit.IssueX509, agent, ours, last)
+		}
+		add(time.Hour, audit.IssueX509, agent, stranger, searchTD+"/stranger")
+		add(time.Hour, audit.MintX509, audit.Who{Kind: "admin", ID: r.ID}, nil, searchTD+"/stranger")
+
+		var want []string
+		for _, ago := range []time.Duration{time.Minute, 30 * day} {
+			name := func(how string) string { return fmt.Sprint(how, "/", ago) }
+			add(ago, audit.ReadSecret, client, nil, name("by-the-id"), r.ID)
+			add(ago, audit.ReadSecret, agent, ours, name("by-the-pod"), searchTD+"/former")
+			add(ago, audit.ReadSecret, client, nil, name("by-another-id"), last)
+			want = append(want, name("by-the-id"), name("by-the-pod"), name("by-another-id"))
+
+			add(ago, audit.ReadSecret, agent, stranger, name("by-another-pod"), last)
+			add(ago, audit.ReadSecret, client, nil, name("by-a-stranger"), searchTD+"/stranger")
+		}
+		slices.Sort(want)
+
+		h := &history{}
+		h.workloads.add(&audit.Record{Workload: ours})
+		got := New(Config{Logs: logsWith(events)}).exposure(t.Context(), r, h)
+		if !slices.Equal(got.secrets, want) || len(got.ids) != otherIDs {
+			t.Errorf("secrets = %q and other IDs = %q, want %q and %d IDs", got.secrets, got.ids, want, otherIDs)
+		}
+	}
+}
+
+func TestSiblingsOfAChosenKeyReachBack(t *testing.T) {
+	r := &revocation.Record{ID: searchTD + "/web", CreatedAt: time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)}
+	signed := func(serial string, ago time.Duration, action audit.Action, workload ...string) audit.Event {
+		return audit.Event{
+			Time: r.CreatedAt.Add(-ago), Action: action, Serial: serial, Workload: workload, Subjects: []string{r.ID},
+		}
+	}
+	events := []audit.Event{
+		signed("earlier mint", day-time.Second, audit.MintX509),
+		signed("earlier order", 7*day-time.Second, audit.IssueX509, acmeAccount+"other"),
+		signed("later mint", time.Minute, audit.MintX509),
+		signed("later order", time.Minute, audit.IssueX509, acmeAccount+"other"),
+		signed("expired mint", 2*day, audit.MintX509),
+		signed("expired order", 8*day, audit.IssueX509, acmeAccount+"other"),
+	}
+	for _, c := range []struct {
+		leaked audit.Event
+		want   []string
+	}{
+		{signed("", time.Hour, audit.MintX509), []string{"earlier mint", "earlier order", "later mint", "later order"}},
+		{
+			signed("", time.Hour, audit.IssueX509, acmeAccount+"own"),
+			[]string{"earlier mint", "earlier order", "later mint", "later order"},
+		},
+		{signed("", time.Hour, audit.IssueX509, "unix:uid:7"), []string{"later mint"}},
+	} {
+		h := &history{}
+		h.leaked.add(&audit.Record{Event: c.leaked})
+		h.workloads.add(&audit.Record{Event: c.leaked})
+
+		var got []string
+		queries, also := siblingQueries(r, h)
+		keep := func(e *audit.Record) { got = append(got, e.Serial) }
+		logsWith(events).SearchAlso(t.Context(), also, keep, queries...)
+		slices.Sort(got)
+		if !slices.Equal(got, c.want) {
+			t.Errorf("for %s by %q, the search reads %q, want %q", c.leaked.Action, c.leaked.Workload, got, c.want)
+		}
+	}
+}
