@@ -127,3 +127,26 @@ func TestSiblingsOfAChosenKeyReachBack(t *testing.T) {
 		}
 	}
 }
+
+func TestExposureGoesByRevisionAndNotByTheClock(t *testing.T) {
+	r := &revocation.Record{ID: searchTD + "/web", Revision: 5, CreatedAt: time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)}
+	event := func(name string, action audit.Action, later time.Duration, revision uint64) audit.Event {
+		return audit.Event{
+			Time: r.CreatedAt.Add(later), Action: action, Subjects: []string{name, r.ID}, Revision: revision,
+		}
+	}
+	logs := logsWith([]audit.Event{
+		event("at-a-member-that-is-cut-off", audit.ReadSecret, time.Hour, 4),
+		event("reread-before", audit.RereadSecret, time.Minute, 6),
+		event("synced-before", "admin.read_for_sync", -time.Hour, 0),
+
+		event("read-afterwards", audit.ReadSecret, -time.Hour, 5),
+		event("reread-afterwards", audit.RereadSecret, time.Hour, 0),
+		event("synced-afterwards", "admin.read_for_sync", time.Hour, 0),
+	})
+
+	got := New(Config{Logs: logs}).exposure(t.Context(), r, &history{}).secrets
+	if want := []string{"at-a-member-that-is-cut-off", "reread-before", "synced-before"}; !slices.Equal(got, want) {
+		t.Errorf("secrets = %q, want %q", got, want)
+	}
+}

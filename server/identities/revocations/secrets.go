@@ -7,7 +7,6 @@ import (
 	"strings"
 	"time"
 
-	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
@@ -80,8 +79,7 @@ func (s *Service) exposure(ctx context.Context, r *revocation.Record, h *history
 	agents, gaps := s.agentsOf(r)
 	out, names, ids := exposure{since: h.from}, map[string]bool{}, map[string]bool{}
 	take := func(e *audit.Record) {
-		// A read has the revision that decided it. A reread is only reported, and may be of an earlier time.
-		if e.Action != audit.RereadSecret && e.Revision >= r.LogIndex() {
+		if !precedes(e, r) {
 			return
 		}
 		ours := isOf(r, e.Who.ID) || slices.Contains(agents, e.Who.ID) || h.workloads.keys[workloadKey(e)]
@@ -112,6 +110,19 @@ func (s *Service) exposure(ctx context.Context, r *revocation.Record, h *history
 	}
 	out.secrets, out.gaps = slices.Sorted(maps.Keys(names)), gaps
 	return out
+}
+
+// precedes reports whether a record is of something that happened before a revocation took effect.
+//
+// The revision that decided a read counts, and not its time. A member that is cut off serves reads until it learns of
+// the revocation, and a clock may have been set back since the read. Only a record without such a revision goes by its
+// time, as does a reread, which an agent reports afterwards.
+func precedes(e *audit.Record, r *revocation.Record) bool {
+	if e.Action == audit.RereadSecret || e.Revision == 0 {
+		before := audit.Filter{Until: r.CreatedAt.Add(reportLag)}
+		return before.Match(e)
+	}
+	return e.Revision < r.LogIndex()
 }
 
 // ever starts a search of all records. Only a query with a start is told which ones retention has removed.
@@ -155,8 +166,8 @@ func textsOfHolders(r *revocation.Record, h *history, agents []string) []string 
 	return []string{r.ID}
 }
 
-// searchHolders reads the records that have any of the texts, from before a revocation: all deliveries, and the further
-// actions of the last day. A search begins with the oldest records, so that day has its own in case time runs out.
+// searchHolders reads the records that have any of the texts: all deliveries, and the further actions since the day
+// before a revocation. A search begins with the oldest records, so that period has its own in case time runs out.
 func (s *Service) searchHolders(ctx context.Context, r *revocation.Record, texts []string, each func(*audit.Record),
 	further ...audit.Action) (gaps []string) {
 	if len(texts) > maxTexts {
@@ -164,6 +175,6 @@ func (s *Service) searchHolders(ctx context.Context, r *revocation.Record, texts
 	}
 	dayBefore := r.CreatedAt.Add(-identity.MaxX509TTL)
 	older, recent := query(ever(), texts[0], deliveries), query(dayBefore, texts[0], slices.Concat(deliveries, further))
-	older.Until, recent.Until = api.TimeToWire(dayBefore), api.TimeToWire(r.CreatedAt.Add(reportLag))
+	older.Until = recent.Since
 	return s.cfg.Logs.SearchAlso(ctx, logsearch.Aliases{Subject: texts}, each, recent, older)
 }
