@@ -78,6 +78,9 @@ func (l *Logs) SearchAlso(ctx context.Context, also Aliases, each func(*audit.Re
 	return slices.Compact(found.gaps)
 }
 
+// TimedOut reports whether one of the gaps says that a search has run out of time.
+func TimedOut(gaps []string) bool { return slices.Contains(gaps, outOfTime) }
+
 // keptKey marks the context of OfKeptLogs.
 type keptKey struct{}
 

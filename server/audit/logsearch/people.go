@@ -140,7 +140,7 @@ func (l *Logs) Aliases(ctx context.Context, who, subject string) (a Aliases) {
 		return a
 	}
 	people, gaps := l.People(ctx)
-	whole := !slices.Contains(gaps, outOfTime)
+	whole := !TimedOut(gaps)
 	idsOf := func(name string) (ids []string) {
 		for _, p := range people {
 			if p.HasHad(name) {

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -147,6 +148,53 @@ func TestExposureGoesByRevisionAndNotByTheClock(t *testing.T) {
 
 	got := New(Config{Logs: logs}).exposure(t.Context(), r, &history{}).secrets
 	if want := []string{"at-a-member-that-is-cut-off", "reread-before", "synced-before"}; !slices.Equal(got, want) {
+		t.Errorf("secrets = %q, want %q", got, want)
+	}
+}
+
+func TestExposureHasTheReadsByTheIDIfTheLogIsTooLarge(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := &revocation.Record{ID: searchTD + "/web", Revision: 5, CreatedAt: time.Now()}
+		read := func(name, id string) audit.Event {
+			return audit.Event{
+				Time: r.CreatedAt.Add(-30 * day), Action: audit.ReadSecret, Subjects: []string{name, id}, Revision: 4,
+			}
+		}
+		logs := logsWith([]audit.Event{read("ours", r.ID), read("theirs", r.ID+"-2")})
+		answer := logs.Query
+		logs.Query = func(q *adminv1.AuditQuery, out grpc.ServerStreamingServer[adminv1.ClusterRecords]) error {
+			ctx := out.Context()
+			if q.Subject == r.ID && len(logs.Aliases(ctx, q.Who, q.Subject).Subject) == 0 { // the index serves it
+				return answer(q, out)
+			}
+			<-ctx.Done()
+			return ctx.Err()
+		}
+
+		h := &history{}
+		h.workloads.add(&audit.Record{Workload: []string{"k8s:pod-uid:1"}})
+		got := New(Config{Logs: logs}).exposure(t.Context(), r, h)
+		if !slices.Equal(got.secrets, []string{"ours"}) || !logsearch.TimedOut(got.gaps) {
+			t.Errorf("secrets = %q and gaps = %q, want the read by the ID and the timeout", got.secrets, got.gaps)
+		}
+	})
+}
+
+func TestExposureOfAPersonCoversEverySession(t *testing.T) {
+	const people = searchTD + "/countersign/person/"
+	r := &revocation.Record{ID: people + "ann", People: []string{"company/01"}, Revision: 5, CreatedAt: time.Now()}
+	read := func(name, session string) audit.Event {
+		return audit.Event{
+			Time: r.CreatedAt.Add(-time.Hour), Action: audit.ReadSecret, Subjects: []string{name}, Revision: 4,
+			Who: audit.Who{Kind: "admin", ID: people + session},
+		}
+	}
+	logs := logsWith([]audit.Event{
+		read("by-name", "company/Ann/02"), read("by-subject", "company/lee/01"), read("other", "company/bob/03"),
+	})
+
+	got := New(Config{Logs: logs}).exposure(t.Context(), r, &history{}).secrets
+	if want := []string{"by-name", "by-subject"}; !slices.Equal(got, want) {
 		t.Errorf("secrets = %q, want %q", got, want)
 	}
 }

@@ -99,7 +99,15 @@ func (s *Service) exposure(ctx context.Context, r *revocation.Record, h *history
 			}
 		}
 	}
-	gaps = append(gaps, s.searchHolders(ctx, r, textsOfHolders(r, h, agents), take, workloadIssuances...)...)
+
+	texts := textsOfHolders(r, h, agents)
+	gaps = append(gaps, s.searchHolders(ctx, r, texts, take, workloadIssuances...)...)
+	// The index of a log has only IDs, so a search for a selector reads all of it. If the log is too large for that,
+	// the reads by the revoked ID can still be found.
+	if texts[0] != r.ID && logsearch.TimedOut(gaps) {
+		gaps = append(gaps, s.searchHolders(ctx, r, []string{r.ID}, take)...)
+	}
+
 	out.ids = slices.Sorted(maps.Keys(ids))
 	if len(ids) > 0 {
 		gaps = append(gaps, s.searchHolders(ctx, r, out.ids, take)...)
@@ -153,11 +161,12 @@ func (s *Service) agentsOf(r *revocation.Record) (ids, gaps []string) {
 	return ids, gaps
 }
 
-// textsOfHolders returns texts of which every record of a covered holder has at least one.
+// textsOfHolders returns texts of which every record of a covered holder has at least one. The first is the
+// revoked ID, unless a selector is needed.
 func textsOfHolders(r *revocation.Record, h *history, agents []string) []string {
 	switch id := idOf(r); {
 	case identity.IsPerson(id):
-		return []string{id.TrustDomain().IDString() + "/" + identity.ReservedPath + "/person/"}
+		return []string{r.ID, id.TrustDomain().IDString() + "/" + identity.ReservedPath + "/person/"}
 	case len(agents) > 0:
 		return agents
 	case len(h.workloads.keys) > 0:
@@ -176,5 +185,5 @@ func (s *Service) searchHolders(ctx context.Context, r *revocation.Record, texts
 	dayBefore := r.CreatedAt.Add(-identity.MaxX509TTL)
 	older, recent := query(ever(), texts[0], deliveries), query(dayBefore, texts[0], slices.Concat(deliveries, further))
 	older.Until = recent.Since
-	return s.cfg.Logs.SearchAlso(ctx, logsearch.Aliases{Subject: texts}, each, recent, older)
+	return s.cfg.Logs.SearchAlso(ctx, logsearch.Aliases{Subject: texts[1:]}, each, recent, older)
 }
