@@ -1,11 +1,10 @@
 package store
 
 import (
-	"bytes"
 	"encoding/json"
+	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
-	"io"
 	"time"
 
 	"countersign.io/countersign/identity"
@@ -66,13 +65,6 @@ func decodeCommand(raw []byte) (command, error) {
 // decodeStrict refuses fields that this version does not know: ignoring one that a newer version acts on would
 // make the states differ.
 func decodeStrict(raw []byte, v any) error {
-	d := json.NewDecoder(bytes.NewReader(raw))
-	d.DisallowUnknownFields()
-	if err := d.Decode(v); err != nil {
-		return err
-	}
-	if _, err := d.Token(); err != io.EOF {
-		return errors.New("unexpected data after the JSON value")
-	}
-	return nil
+	// A json.Decoder would accept the same, but it copies the value and scans it once more.
+	return jsonv2.Unmarshal(raw, v, json.DefaultOptionsV1(), jsonv2.RejectUnknownMembers(true))
 }

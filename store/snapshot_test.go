@@ -157,7 +157,7 @@ func TestSnapshotRecordFaults(t *testing.T) {
 	}{
 		{"unknown kind", []record{{99, "x", "{}"}}, "unknown kind of record 99"},
 		{"unknown field", []record{entry("a", "/a", `,"wonder":1`)}, "wonder"},
-		{"two values", []record{{kindMember, "m", `{"id":"m","address":"h:1"}{}`}}, "after the JSON"},
+		{"two values", []record{{kindMember, "m", `{"id":"m","address":"h:1"}{}`}}, "after top-level value"},
 		{"no JSON", []record{{kindMember, "m", "x"}}, "invalid character"},
 		{"key of another", []record{{kindMember, "n", member.value}}, `"m" is stored under the wrong key "n"`},
 		{"kinds out of order", []record{member, entry("a", "/a", "")}, "out of order"},
