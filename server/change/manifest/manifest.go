@@ -6,8 +6,8 @@
 package manifest
 
 import (
-	"bytes"
 	"encoding/json"
+	jsonv2 "encoding/json/v2"
 	"fmt"
 	"reflect"
 	"regexp"
@@ -182,9 +182,8 @@ func FromWire(w *adminv1.ManifestRecord) (Record, error) {
 			continue
 		}
 		value := reflect.New(reflect.TypeOf(k.defaults).Elem()).Interface()
-		d := json.NewDecoder(bytes.NewReader(w.Json))
-		d.DisallowUnknownFields()
-		if err := d.Decode(value); err != nil {
+		err := jsonv2.Unmarshal(w.Json, value, json.DefaultOptionsV1(), jsonv2.RejectUnknownMembers(true))
+		if err != nil {
 			return Record{}, fmt.Errorf("%w: cannot decode a record in %s (%.200v). Use the same release for the "+
 				"command and the members", identity.ErrInvalid, k.Name, err)
 		}

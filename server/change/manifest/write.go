@@ -245,8 +245,12 @@ func (k *Kind) Compare(old, next any) (out []Difference) {
 			sides[i] = k.defaults
 		}
 	}
+
+	before, after := reflect.ValueOf(sides[0]).Elem(), reflect.ValueOf(sides[1]).Elem()
+	indexes := fieldIndexes()[reflect.TypeOf(k.defaults)]
 	for _, f := range k.fields {
-		if a, b := fieldOf(sides[0], f.name), fieldOf(sides[1], f.name); !equal(a, b) {
+		index := indexes[f.name]
+		if a, b := before.FieldByIndex(index), after.FieldByIndex(index); !equal(a, b) {
 			out = append(out, Difference{f.name, describe(a), describe(b)})
 		}
 	}
