@@ -40,6 +40,15 @@ func (p *plan) denyRules(from, to identity.Pattern) (_ []*identity.Intention, co
 	return p.denyingRules.Find(string(from), string(to), maxCompared)
 }
 
+// hasDenyRules reports whether any deny intention is enforced. It searches once, because each changed entry may ask.
+func (p *plan) hasDenyRules() bool {
+	if p.anyDenyRule == nil {
+		denies, _ := p.denyRules(anybody, anybody)
+		p.anyDenyRule = new(len(denies) > 0)
+	}
+	return *p.anyDenyRule
+}
+
 // denyPolicies returns the deny policies that share an ID with the pattern.
 func (p *plan) denyPolicies(id identity.Pattern) (_ []*secret.Policy, complete bool) {
 	noDeny := func(x *secret.Policy) bool { return !x.Deny }

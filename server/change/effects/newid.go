@@ -119,8 +119,7 @@ func (p *plan) shiftsOf(c view.Change) (all []shift, complete bool) {
 		}
 		// A new entry is the youngest, and an update keeps its rank.
 		overtakes := keepsFirst(e) || (old != nil && !onlyTakes(old, e))
-		denies, _ := p.denyRules(anybody, anybody)
-		addAround(e, false, overtakes && len(denies) > 0)
+		addAround(e, false, overtakes && p.hasDenyRules())
 	} else if e != nil && e.KeepDefault != "" {
 		add(shift{sel: withoutWithdrawn(e.Selectors)})
 	}
@@ -133,24 +132,40 @@ func (p *plan) concernedByReservation(e *identity.Entry) (all [][]identity.Selec
 	if e == nil || !e.Powerful() {
 		return nil
 	}
-	if denies, _ := p.denyRules(anybody, anybody); len(denies) == 0 && !p.isDenied(e) {
+	if !p.hasDenyRules() && !p.isDenied(e) {
 		return nil
 	}
 
-	id := identity.Pattern(e.SPIFFEID)
-	for _, o := range p.indexEntries().all {
-		givers := []*identity.Entry{o}
-		if o.KeepDefault != "" {
-			givers = append(givers, p.defaultEntries(o)...)
-		}
-		for _, g := range givers {
-			fixed, _, _ := strings.Cut(g.SPIFFEID, "{")
-			if strings.HasPrefix(e.SPIFFEID, fixed) && excludes(e, g) && identity.MayGive(g.SPIFFEID, g.Selectors, id) {
+	id, givers := identity.Pattern(e.SPIFFEID), p.giversByPrefix()
+	for length := range len(e.SPIFFEID) + 1 {
+		for _, g := range givers[e.SPIFFEID[:length]] {
+			if excludes(e, g) && identity.MayGive(g.SPIFFEID, g.Selectors, id) {
 				all = append(all, selectorsFor(g, id))
 			}
 		}
 	}
 	return all
+}
+
+// giversByPrefix returns all entries and the default IDs that they keep, by their ID up to its first placeholder.
+func (p *plan) giversByPrefix() map[string][]*identity.Entry {
+	x := p.indexEntries()
+	if x.givers != nil {
+		return x.givers
+	}
+
+	x.givers = make(map[string][]*identity.Entry, len(x.all))
+	for _, e := range x.all {
+		givers := []*identity.Entry{e}
+		if e.KeepDefault != "" {
+			givers = append(givers, p.defaultEntries(e)...)
+		}
+		for _, g := range givers {
+			prefix, _, _ := strings.Cut(g.SPIFFEID, "{")
+			x.givers[prefix] = append(x.givers[prefix], g)
+		}
+	}
+	return x.givers
 }
 
 // reserving returns an admin or downstream entry that keeps e from issuing an ID, or nil.
@@ -317,6 +332,7 @@ type entryIndex struct {
 	all     []*identity.Entry
 	having  map[identity.Selector][]*identity.Entry
 	lacking map[string][]*identity.Entry // by slot, filled on first use
+	givers  map[string][]*identity.Entry // of giversByPrefix
 }
 
 func (p *plan) indexEntries() *entryIndex {

@@ -18,9 +18,10 @@ type entries struct {
 	put      []put                       // in the order of the changes
 	byRarest map[identity.Selector][]int // indexes of put, each under the selector that the fewest of them have
 	powerful []*identity.Entry
-	ids      []string            // the sorted SPIFFE IDs of put
-	all      []*identity.Entry   // of Entries
-	byID     *idindex.Index[int] // indexes of put, for EntriesGiving
+	powersOf map[string][]*identity.Entry // powerful, by SPIFFE ID
+	ids      []string                     // the sorted SPIFFE IDs of put
+	all      []*identity.Entry            // of Entries
+	byID     *idindex.Index[int]          // indexes of put, for EntriesGiving
 }
 
 type put struct{ old, next *identity.Entry }
@@ -29,7 +30,10 @@ func (v *View) entryChanges() *entries {
 	if v.entries != nil {
 		return v.entries
 	}
-	x := &entries{changed: map[string]*identity.Entry{}, byRarest: map[identity.Selector][]int{}}
+	x := &entries{
+		changed: map[string]*identity.Entry{}, byRarest: map[identity.Selector][]int{},
+		powersOf: map[string][]*identity.Entry{},
+	}
 	uses := map[identity.Selector]int{}
 	for _, c := range v.Changes {
 		if old, next, _ := As[identity.Entry](c); next != nil {
@@ -48,6 +52,7 @@ func (v *View) entryChanges() *entries {
 		}
 		if p.next.Powerful() {
 			x.powerful = append(x.powerful, p.next)
+			x.powersOf[p.next.SPIFFEID] = append(x.powersOf[p.next.SPIFFEID], p.next)
 		}
 	}
 	slices.Sort(x.ids)
@@ -113,9 +118,9 @@ func (v *View) EntriesGiving(pattern identity.Pattern) []*identity.Entry {
 }
 
 // powersAfter applies the changes to the stored admin or downstream entries that meet a condition.
-func (v *View) powersAfter(stored []*identity.Entry, meets func(*identity.Entry) bool) []*identity.Entry {
+func (v *View) powersAfter(stored, changed []*identity.Entry, meets func(*identity.Entry) bool) []*identity.Entry {
 	after := slices.DeleteFunc(slices.Clone(stored), v.EntryChanged)
-	for _, e := range v.entryChanges().powerful {
+	for _, e := range changed {
 		if meets(e) {
 			after = append(after, e)
 		}
@@ -125,20 +130,20 @@ func (v *View) powersAfter(stored []*identity.Entry, meets func(*identity.Entry)
 
 // AdminEntries returns the entries that give an admin role to a SPIFFE ID. A caller's own role must come from Before.
 func (v *View) AdminEntries(id string) []*identity.Entry {
-	return v.powersAfter(v.Before.AdminEntries(id), func(e *identity.Entry) bool {
-		return e.SPIFFEID == id && e.Power() != ""
-	})
+	return v.powersAfter(v.Before.AdminEntries(id), v.entryChanges().powersOf[id], givesRole)
 }
 
 // AllAdminEntries returns the entries that give an admin role.
 func (v *View) AllAdminEntries() []*identity.Entry {
-	return v.powersAfter(v.Before.AllAdminEntries(), func(e *identity.Entry) bool { return e.Power() != "" })
+	return v.powersAfter(v.Before.AllAdminEntries(), v.entryChanges().powerful, givesRole)
 }
+
+func givesRole(e *identity.Entry) bool { return e.Power() != "" }
 
 // DownstreamEntries returns the downstream entries with the SPIFFE ID.
 func (v *View) DownstreamEntries(id string) []*identity.Entry {
-	return v.powersAfter(v.Before.DownstreamEntries(id), func(e *identity.Entry) bool {
-		return e.SPIFFEID == id && e.Downstream
+	return v.powersAfter(v.Before.DownstreamEntries(id), v.entryChanges().powersOf[id], func(e *identity.Entry) bool {
+		return e.Downstream
 	})
 }
 
