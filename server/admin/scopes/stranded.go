@@ -40,6 +40,7 @@ type inventory struct {
 	defaults scope.Defaults
 	records  []any
 	indexed  func() *scope.Records
+	searched bool // see within
 }
 
 func (s *Service) takeInventory(state Reader, now time.Time) *inventory {
@@ -72,6 +73,16 @@ func appendInForce[T any](all []any, now time.Time, records ...*T) []any {
 	return all
 }
 
+// within returns the records that a scope holds. Indexing them costs several times as much as looking at each once, so
+// only a call that changes several scopes does that.
+func (in *inventory) within(s *identity.Scope) []any {
+	if in.searched {
+		return in.indexed().Within(s)
+	}
+	in.searched = true
+	return slices.DeleteFunc(slices.Clone(in.records), func(record any) bool { return !(scope.Set{s}).Holds(record) })
+}
+
 // mayStrand reports whether a change takes anything from a scope.
 func mayStrand(old, next *identity.Scope) bool {
 	return !slices.Equal(old.Selectors, next.Selectors) || len(without(old.IDs, next.IDs)) > 0 ||
@@ -82,7 +93,7 @@ func mayStrand(old, next *identity.Scope) bool {
 func (in *inventory) strand(r *effects.Report, old, next *identity.Scope) {
 	var lost, handedOver []string
 	was, is, size := scope.Set{old}, scope.Set{next}, 0
-	for _, record := range in.indexed().Within(old) {
+	for _, record := range in.within(old) {
 		if is.Manages(record, in.defaults) {
 			continue
 		}
