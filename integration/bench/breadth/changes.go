@@ -86,6 +86,11 @@ func accessChanges() []sequence {
 	return []sequence{
 		{one("scope create new --id $TD/ns/new/* -s k8s:ns:new").as("scope create")},
 		{
+			one("scope create either --id $TD/either/* -s k8s:ns:either -s or -s agent:label:team:either").
+				as("scope create: with alternatives"),
+			one("scope delete either").as("scope delete: with alternatives"),
+		},
+		{
 			one("scope create all --id $TD/ns/* --id $TD/edge/* -s k8s:cluster:main").
 				as("scope create: over all others"),
 			one("scope update all --id $TD/ns/*").as("scope update: over all others"),
@@ -94,6 +99,7 @@ func accessChanges() []sequence {
 		{one("scope update t9 --id $TD/ns/t9/*").as("scope update"), one("scope delete t9")},
 		{one("role bind new --idp sso --group new --role reader").as("role bind"), one("role unbind new")},
 		{one("token create --agent --name spare"), one("token show spare"), one("token revoke spare")},
+		{one("token create --replace h0")},
 		{
 			one("acme account create new --id $TD/web --dns web.test").as("acme account create"),
 			one("acme account update new --dns www.test"), one("acme account rekey new"),
@@ -141,6 +147,7 @@ func trustChanges() []sequence {
 			one("bundle rotate --kind jwt"), one("bundle change --kind jwt --ack-deadline 1h"),
 			one("bundle rollback --kind jwt"),
 		},
+		{one("bundle rotate --algorithm ec-p384"), one("bundle rollback --now")},
 		{one("authority taint --now $AUTHORITY")},
 	}
 }
@@ -157,6 +164,6 @@ func removals() []sequence {
 		row{name: "server run: a second member joins", call: addMember},
 		one("cluster transfer-leader ca-2"), one("cluster transfer-leader ca-1"), one("cluster remove ca-2"),
 	}, sequence{
-		all("apply -f nothing.json --allow-empty" + prune).as("apply: prune everything"),
+		all("apply -f nothing.json --allow-empty --accept guard-removed" + prune).as("apply: prune everything"),
 	})
 }

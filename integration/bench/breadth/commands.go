@@ -105,6 +105,7 @@ func offline() []sequence {
 			"--mount secret=vault/").as("import vault"),
 		all("inject -f pods.json"),
 	), sequence{
+		all("backup save given --key-file backup.key").as("backup save --key-file"),
 		one("backup key set backup.key"), one("backup key show"), all("backup save backup"),
 		all("backup inspect backup --key file:$DIR/backup.key").as("backup inspect"),
 		all("backup rehearse backup -c restored.yaml --key file:$DIR/backup.key").as("backup rehearse"),
