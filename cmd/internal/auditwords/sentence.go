@@ -158,9 +158,6 @@ func IsPlaceholder(action, subject string) bool {
 	return subject != "" && placeholders[action] == subject
 }
 
-// nounSpelling turns the end of an action's name into words.
-var nounSpelling = strings.NewReplacer("_", " ", "kube", "Kubernetes", "acme", "ACME")
-
 // phraseOf makes the phrase of an admin's action from its name.
 func phraseOf(a audit.Action) string {
 	if phrase := listedPhrase(a); phrase != "" {
@@ -168,7 +165,7 @@ func phraseOf(a audit.Action) string {
 	}
 	name, byAdmin := strings.CutPrefix(string(a), "admin.")
 	verb, noun, _ := strings.Cut(name, "_")
-	noun = nounSpelling.Replace(noun)
+	noun = strings.NewReplacer("_", " ", "kube", "Kubernetes", "acme", "ACME").Replace(noun)
 	switch {
 	case !byAdmin || Quote(name) != name:
 	case adminPhrases[name] != "":

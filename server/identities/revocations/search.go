@@ -18,9 +18,10 @@ import (
 // The actions that give an SVID, and those whose caller knows a secret's value.
 var (
 	workloadIssuances = []audit.Action{audit.IssueX509, audit.IssueJWT, audit.IssueWIT}
-	issuances         = append([]audit.Action{
-		audit.IssuePerson, audit.MintX509, audit.MintJWT, audit.AttestNode, audit.RenewAgent,
-	}, workloadIssuances...)
+	issuances         = []audit.Action{
+		audit.IssueX509, audit.IssueJWT, audit.IssueWIT, audit.IssuePerson, audit.MintX509, audit.MintJWT,
+		audit.AttestNode, audit.RenewAgent,
+	}
 	deliveries = []audit.Action{
 		audit.ReadSecret, audit.RereadSecret, audit.WriteSecret, "admin.put_secret", "admin.read_for_sync",
 	}
