@@ -757,6 +757,18 @@ func TestBundlePublished(t *testing.T) {
 		t.Fatal("the bundle did not change")
 	}
 	current("a new root is published")
+	activationWaits := func(kind, reason string) {
+		t.Helper()
+		w.Eventually("the activation waits because of this: "+reason, func() error {
+			out, err := exec.CommandContext(w.Ctx, filepath.Join(w.Bin, "countersign"), "bundle", "activate",
+				"--kind", kind, "--socket", w.Members[0].Socket).CombinedOutput()
+			if err == nil || !strings.Contains(strings.Join(strings.Fields(string(out)), " "), reason) {
+				return fmt.Errorf("%v\n%s", err, out)
+			}
+			return nil
+		})
+	}
+	activationWaits("x509", "kubelets need time")
 	if err := k.Patch("/api/v1/namespaces/shop",
 		object{"metadata": object{"labels": object{"countersign.io/bundle": nil}}}); err != nil {
 		t.Fatal(err)
@@ -789,6 +801,8 @@ func TestBundlePublished(t *testing.T) {
 		t.Fatal(err)
 	}
 	says("kube-home", "Publishing the bundle as ConfigMap shop/countersign-bundle failed")
+	w.MustAdmin("bundle", "prepare", "--kind", "jwt")
+	activationWaits("jwt", "the ConfigMap in namespace shop may not have the new key")
 	if id, err := w.ask(k.Token(k.Pod("shop", "web", "web", "node-1"), "countersign")); err == nil {
 		t.Errorf("the pod is %s, by an API server that may not be asked", id)
 	}
