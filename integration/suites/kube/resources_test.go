@@ -760,10 +760,12 @@ func TestBundlePublished(t *testing.T) {
 	activationWaits := func(kind, reason string) {
 		t.Helper()
 		w.Eventually("the activation waits because of this: "+reason, func() error {
-			out, err := exec.CommandContext(w.Ctx, filepath.Join(w.Bin, "countersign"), "bundle", "activate",
-				"--kind", kind, "--socket", w.Members[0].Socket).CombinedOutput()
-			if err == nil || !strings.Contains(strings.Join(strings.Fields(string(out)), " "), reason) {
-				return fmt.Errorf("%v\n%s", err, out)
+			for _, m := range w.Members { // only the leader publishes, but each member must give its reason
+				out, err := exec.CommandContext(w.Ctx, filepath.Join(w.Bin, "countersign"), "bundle", "activate",
+					"--kind", kind, "--socket", m.Socket).CombinedOutput()
+				if err == nil || !strings.Contains(strings.Join(strings.Fields(string(out)), " "), reason) {
+					return fmt.Errorf("at %s: %w\n%s", m.Socket, err, out)
+				}
 			}
 			return nil
 		})
