@@ -364,7 +364,8 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checks.Report) {
 			Subject:  where,
 			Problem: fmt.Sprintf("the rotation has been in phase %s for %s, and is waiting for %s",
 				w.Phase, prose.Duration(age), names),
-			Remedy: "start or reconnect them. To continue without one that is permanently gone, run: " +
+			Remedy: "see the reasons with `countersign bundle status`, and start or reconnect whatever is down. To " +
+				"continue without one that is permanently gone, run: " +
 				"`countersign bundle change --kind " + string(kind) + " --ignore " + ignore + "`",
 			Cause: finding.EffectOf(where.String()), // the leader may know that it is stuck
 		})
