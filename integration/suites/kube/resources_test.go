@@ -804,7 +804,7 @@ func TestBundlePublished(t *testing.T) {
 	}
 	says("kube-home", "Publishing the bundle as ConfigMap shop/countersign-bundle failed")
 	w.MustAdmin("bundle", "prepare", "--kind", "jwt")
-	activationWaits("jwt", "the ConfigMap in namespace shop may not have the new key")
+	activationWaits("jwt", "the ConfigMap in namespace countersign may not have the new key")
 	if id, err := w.ask(k.Token(k.Pod("shop", "web", "web", "node-1"), "countersign")); err == nil {
 		t.Errorf("the pod is %s, by an API server that may not be asked", id)
 	}
