@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -77,6 +78,41 @@ func TestFederatesAgreesWithEachEntry(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestReservationAgreesWithEachEntry(t *testing.T) {
+	w := newWorld(t, store.Level, "cluster main /ns/{k8s:ns}/sa/{k8s:sa}", "rule d deny web db")
+	var changes []Change
+	for i, path := range []string{"ns/a/sa/b", "ns/a/sa/{k8s:sa}", "other", "{k8s:ns}/a/sa/b", "ns/a", "ns/a/sa/bc"} {
+		e := &identity.Entry{ID: fmt.Sprint("e", i), SPIFFEID: home + path, Selectors: []identity.Selector{
+			"k8s:cluster:main", identity.Selector(fmt.Sprint("k8s:pod-label:app:", i)),
+		}}
+		if path == "other" {
+			e.KeepDefault = "first"
+		}
+		changes = append(changes, Change{PutEntry: e})
+	}
+	p := w.planFor(t.Context(), w.view(changes...), true)
+
+	for path, count := range map[string]int{"ns/a/sa/b": 4, "ns/a/sa/c": 2, "ns/a": 1, "nobody": 0} {
+		admin := &identity.Entry{SPIFFEID: home + path, AdminRole: identity.AdminReader}
+		id := identity.Pattern(admin.SPIFFEID)
+		var want [][]identity.Selector
+		for _, e := range p.indexEntries().all {
+			givers := []*identity.Entry{e}
+			if e.KeepDefault != "" {
+				givers = append(givers, p.defaultEntries(e)...)
+			}
+			for _, g := range givers {
+				if identity.MayGive(g.SPIFFEID, g.Selectors, id) {
+					want = append(want, selectorsFor(g, id))
+				}
+			}
+		}
+		if got := p.concernedByReservation(admin); len(got) != count || !reflect.DeepEqual(got, want) {
+			t.Errorf("an admin entry for %s concerns %q, want the %d lists %q", path, got, count, want)
+		}
+	}
 }
 
 // countingState counts the searches through all entries.

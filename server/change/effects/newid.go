@@ -136,36 +136,43 @@ func (p *plan) concernedByReservation(e *identity.Entry) (all [][]identity.Selec
 		return nil
 	}
 
-	id, givers := identity.Pattern(e.SPIFFEID), p.giversByPrefix()
-	for length := range len(e.SPIFFEID) + 1 {
-		for _, g := range givers[e.SPIFFEID[:length]] {
-			if excludes(e, g) && identity.MayGive(g.SPIFFEID, g.Selectors, id) {
-				all = append(all, selectorsFor(g, id))
-			}
+	id := identity.Pattern(e.SPIFFEID)
+	for _, g := range p.giversOf(e.SPIFFEID) {
+		if excludes(e, g) && identity.MayGive(g.SPIFFEID, g.Selectors, id) {
+			all = append(all, selectorsFor(g, id))
 		}
 	}
 	return all
 }
 
-// giversByPrefix returns all entries and the default IDs that they keep, by their ID up to its first placeholder.
-func (p *plan) giversByPrefix() map[string][]*identity.Entry {
+// giversOf returns the entries, and the default IDs that they keep, whose text before the first placeholder begins the
+// ID. They are in the order of the entries, because a refusal names the first escape, and an entry of that one can
+// accept it.
+func (p *plan) giversOf(id string) (found []*identity.Entry) {
 	x := p.indexEntries()
-	if x.givers != nil {
-		return x.givers
+	if x.byPrefix == nil {
+		for _, e := range x.all {
+			x.givers = append(x.givers, e)
+			if e.KeepDefault != "" {
+				x.givers = append(x.givers, p.defaultEntries(e)...)
+			}
+		}
+		x.byPrefix = make(map[string][]int, len(x.givers))
+		for i, g := range x.givers {
+			prefix, _, _ := strings.Cut(g.SPIFFEID, "{")
+			x.byPrefix[prefix] = append(x.byPrefix[prefix], i)
+		}
 	}
 
-	x.givers = make(map[string][]*identity.Entry, len(x.all))
-	for _, e := range x.all {
-		givers := []*identity.Entry{e}
-		if e.KeepDefault != "" {
-			givers = append(givers, p.defaultEntries(e)...)
-		}
-		for _, g := range givers {
-			prefix, _, _ := strings.Cut(g.SPIFFEID, "{")
-			x.givers[prefix] = append(x.givers[prefix], g)
-		}
+	var positions []int
+	for length := range len(id) + 1 {
+		positions = append(positions, x.byPrefix[id[:length]]...)
 	}
-	return x.givers
+	slices.Sort(positions)
+	for _, i := range positions {
+		found = append(found, x.givers[i])
+	}
+	return found
 }
 
 // reserving returns an admin or downstream entry that keeps e from issuing an ID, or nil.
@@ -332,7 +339,9 @@ type entryIndex struct {
 	all     []*identity.Entry
 	having  map[identity.Selector][]*identity.Entry
 	lacking map[string][]*identity.Entry // by slot, filled on first use
-	givers  map[string][]*identity.Entry // of giversByPrefix
+
+	givers   []*identity.Entry // of giversOf
+	byPrefix map[string][]int  // indexes of givers
 }
 
 func (p *plan) indexEntries() *entryIndex {
