@@ -129,7 +129,9 @@ func TestSample(t *testing.T) {
 		offline.Outlive != identity.DefaultOutlive {
 		t.Errorf("wrong defaults in %+v, %+v or %+v", edge, ci, offline)
 	}
-	for _, later := range []*adminv1.ManifestRecord{{Kind: "entries", Json: []byte(`{"only_if":1}`)}, {Kind: "notes"}} {
+	for _, later := range []*adminv1.ManifestRecord{
+		{Kind: "entries", Json: []byte(`{"only_if":1}`)}, {Kind: "entries", Json: []byte(`{}{}`)}, {Kind: "notes"},
+	} {
 		if _, err := FromWire(later); err == nil {
 			t.Errorf("%v is accepted", later)
 		}
