@@ -233,18 +233,16 @@ func (p *plan) findEscapedRules(s shift, escaped *affectedRecords) {
 		if i >= len(outgoing) {
 			own, other = r.To, r.From
 		}
-		for _, ours := range p.presentedIn(s, own) {
+		for _, named := range p.presentedIn(s, own) {
+			ours, onlyTakes := endOf(named), p.onlyTakesFrom(named)
 			// The other end of a call may get another ID by the same changes.
-			for _, theirs := range append(p.presentedBy(other, ours.shift.at), callEnd{id: other}) {
-				from, to, at := ours, theirs, ours.shift.at
+			for _, theirs := range p.presentedBy(other) {
+				from, to := ours, theirs
 				if i >= len(outgoing) {
 					from, to = theirs, ours
 				}
-				if theirs.shift != nil {
-					at = theirs.shift.at // which is no earlier
-				}
-				if !r.Expired(at) && !p.ruleFollows(r, from.id, to.id) &&
-					(!p.onlyTakesFrom(*ours.shift) || p.gainsCalls(r, from, to, at)) {
+				if !r.Expired(from.at) && !r.Expired(to.at) && !p.ruleFollows(r, from.id, to.id) &&
+					(!onlyTakes || p.gainsCalls(r, from, to)) {
 					escaped.add(ruleName(r), p.seesRule(r))
 					break
 				}
@@ -253,26 +251,31 @@ func (p *plan) findEscapedRules(s shift, escaped *affectedRecords) {
 	}
 }
 
-// callEnd has the IDs that one end of a call presents after the changes. shift is nil if they are as before.
+// callEnd stands for the workloads at one end of a call that present IDs of the same pattern after the changes.
 type callEnd struct {
-	id    identity.Pattern
-	shift *shift
+	id     identity.Pattern
+	at     time.Time // when the first of them does so
+	shifts []shift   // empty if their IDs are as before
+
+	since map[identity.Pattern]time.Time // of presentsSince
+}
+
+func endOf(s shift) *callEnd {
+	return &callEnd{id: s.idOf(s.after[0]), at: s.at, shifts: []shift{s}, since: map[identity.Pattern]time.Time{}}
 }
 
 // presentedIn returns those workloads of a shift that have presented an ID of the pattern, and now present another.
-func (p *plan) presentedIn(s shift, ids identity.Pattern) (all []callEnd) {
-	for _, named := range p.within(s, s.before[0], ids) {
-		if named.presentsOther() && named.has(named.before[:1], s.before[0]) {
-			all = append(all, callEnd{named.idOf(named.after[0]), &named})
-		}
-	}
-	return all
+func (p *plan) presentedIn(s shift, ids identity.Pattern) []shift {
+	return slices.DeleteFunc(p.within(s, s.before[0], ids), func(named shift) bool {
+		return !named.presentsOther() || !named.has(named.before[:1], s.before[0])
+	})
 }
 
-// presentedBy is presentedIn for the shifts of all the view's changes.
-func (p *plan) presentedBy(ids identity.Pattern, at time.Time) (all []callEnd) {
+// presentedBy returns what the workloads that have presented an ID of the pattern present after all the view's changes.
+// It searches once for each pattern, because each changed entry at the other end of a deny asks.
+func (p *plan) presentedBy(ids identity.Pattern) []*callEnd {
 	if p.presenting == nil {
-		p.presenting = new(idindex.Index[shift])
+		p.presenting, p.callEnds = new(idindex.Index[shift]), map[identity.Pattern][]*callEnd{}
 		for i, c := range p.view.Changes {
 			shifts, _ := p.shiftsOf(c) // each change is refused by itself if it has too many
 			for j, s := range shifts {
@@ -280,41 +283,66 @@ func (p *plan) presentedBy(ids identity.Pattern, at time.Time) (all []callEnd) {
 			}
 		}
 	}
-	if ids == p.everybody() {
-		return nil
+	if all, known := p.callEnds[ids]; known {
+		return all
 	}
 
-	seen := map[identity.Pattern]bool{}
+	all, byID := []*callEnd{{id: ids, at: p.now}}, map[identity.Pattern]*callEnd{}
 	for s := range p.presenting.Overlapping(idindex.OfPattern(ids)) {
-		if at.After(s.at) {
-			s.at = at
-		}
-		for _, end := range p.presentedIn(s, ids) {
-			if !seen[end.id] && !ids.Matches(string(end.id)) {
-				all, seen[end.id] = append(all, end), true
+		for _, named := range p.presentedIn(s, ids) {
+			id := named.idOf(named.after[0])
+			switch end := byID[id]; {
+			case ids.Matches(string(id)): // the first end stands for them
+			case end == nil:
+				byID[id] = endOf(named)
+				all = append(all, byID[id])
+			default:
+				end.shifts = append(end.shifts, named)
+				if named.at.Before(end.at) {
+					end.at = named.at
+				}
 			}
 		}
 	}
+	p.callEnds[ids] = all
 	return all
 }
 
-// gainsCalls reports whether an allow covers some of a deny's calls between their new ends, and no deny does.
-func (p *plan) gainsCalls(deny *identity.Intention, from, to callEnd, at time.Time) bool {
-	// An allow may be for only some of the workloads, which other entries may match.
-	reaches := func(end callEnd, ids identity.Pattern) bool {
-		s := end.shift
-		return s == nil || slices.ContainsFunc(p.within(*s, s.after[0], ids), func(allowed shift) bool {
-			return !deny.Expired(allowed.at) && allowed.presentsOther() && allowed.has(allowed.after[:1], s.after[0]) &&
-				allowed.has(allowed.before[:1], s.before[0])
-		})
+// presentsSince returns when the first workload of an end presents an ID of the pattern, or the zero time if none does.
+// The pattern may be for only some of the workloads, which other entries may match.
+func (p *plan) presentsSince(end *callEnd, ids identity.Pattern) time.Time {
+	if len(end.shifts) == 0 {
+		return end.at
+	}
+	first, known := end.since[ids]
+	if known {
+		return first
 	}
 
+	for _, s := range end.shifts {
+		for _, named := range p.within(s, s.after[0], ids) {
+			if endsBefore(named.at, first) && named.presentsOther() && named.has(named.after[:1], s.after[0]) &&
+				named.has(named.before[:1], s.before[0]) {
+				first = named.at
+			}
+		}
+	}
+	end.since[ids] = first
+	return first
+}
+
+// gainsCalls reports whether an allow covers some of a deny's calls between their new ends, and no deny does.
+func (p *plan) gainsCalls(deny *identity.Intention, from, to *callEnd) bool {
 	moved := *deny
 	moved.From, moved.To = from.id, to.id
 	related, complete := p.rulesOverlapping(from.id, to.id)
 	return !complete || slices.ContainsFunc(related, func(allow *identity.Intention) bool {
-		if allow.Action != identity.Allow || allow.Expired(at) || !meets(&moved, allow) {
+		if allow.Action != identity.Allow || !meets(&moved, allow) {
 			return false
+		}
+		reaches := func(end *callEnd, ids identity.Pattern) bool {
+			at := p.presentsSince(end, ids)
+			return !at.IsZero() && !deny.Expired(at) && !allow.Expired(at)
 		}
 		held := intersection(&moved, allow)
 		source, destination := held.From, held.To

@@ -154,6 +154,7 @@ type plan struct {
 	shared          *sharedEntries                      // of findSharedEntries
 	entries         *entryIndex                         // of indexEntries
 	presenting      *idindex.Index[shift]               // of presentedBy
+	callEnds        map[identity.Pattern][]*callEnd     // of presentedBy
 	denyingRules    *overlap.Index[*identity.Intention] // of denyRules
 	anyDenyRule     *bool                               // of hasDenyRules
 	denyingPolicies *overlap.Index[*secret.Policy]      // of denyPolicies

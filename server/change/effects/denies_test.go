@@ -1,0 +1,100 @@
+package effects
+
+import (
+	"fmt"
+	"testing"
+
+	"countersign.io/countersign/api/warning"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/change/view"
+	"countersign.io/countersign/store"
+)
+
+// refusesEscape reports whether one of the view's changes is refused because it changes an ID.
+func (w *world) refusesEscape(v *view.View) (refused bool) {
+	judge := w.Judge(w.t.Context(), v)
+	for _, c := range v.Changes {
+		for _, x := range judge(c).Warnings {
+			refused = refused || (x.Stops() && x.Name == warning.IDChanged)
+		}
+	}
+	return refused
+}
+
+// Files delete two entries at each end of a denied call. The workloads of both get IDs of the same pattern.
+func TestEscapeAtBothEndsOfACall(t *testing.T) {
+	const (
+		accounts = withDefault + "rule deny deny web db;" +
+			"entry a web k8s:sa:a; entry b web k8s:sa:b; entry c db k8s:sa:c; entry d db k8s:sa:d;"
+
+		namespaces = "entry a web k8s:ns:a,k8s:sa:x; entry b web k8s:ns:b,k8s:sa:x;" +
+			"entry c db k8s:ns:c,k8s:sa:x; entry d db k8s:ns:d,k8s:sa:x;"
+		fallbacks = "entry e api k8s:ns:a; entry f api k8s:ns:b; entry g store k8s:ns:c; entry h store k8s:ns:d;"
+		// These entries keep the old IDs for two more hours.
+		lateA, lateB = "entry i web k8s:ns:a 2h;", "entry j web k8s:ns:b 2h;"
+		lateC, lateD = "entry k db k8s:ns:c 2h;", "entry l db k8s:ns:d 2h;"
+		shortDeny    = fallbacks + "rule deny deny web db 1h; rule r allow api store"
+		shortAllow   = fallbacks + "rule deny deny web db; rule r allow api store 1h"
+	)
+	for _, row := range []struct {
+		stored  string
+		refused bool
+	}{
+		{accounts + "rule r allow ns/x/sa/a ns/x/sa/c", true},
+		{accounts + "rule r allow ns/x/sa/a ns/x/sa/d", true},
+		{accounts + "rule r allow ns/x/sa/b ns/x/sa/c", true},
+		{accounts + "rule r allow ns/x/sa/b ns/x/sa/d", true},
+		{accounts, false},
+		{accounts + "rule r allow ns/x/sa/b ns/x/sa/other", false},
+		{accounts + "rule r allow ns/x/sa/other ns/x/sa/d", false},
+		{accounts + "rule r allow ns/x/sa/d ns/x/sa/b", false},
+		{accounts + "rule r allow ns/x/sa/b ns/x/sa/d; rule s deny ns/x/* ns/x/*", false},
+
+		{namespaces + lateA + lateC + shortDeny, true},
+		{namespaces + lateB + lateD + shortDeny, true},
+		{namespaces + lateA + lateC + shortAllow, true},
+		{namespaces + lateB + lateD + shortAllow, true},
+		{namespaces + lateA + lateB + shortDeny, false},
+		{namespaces + lateC + lateD + shortDeny, false},
+		{namespaces + lateA + lateB + shortAllow, false},
+		{namespaces + lateC + lateD + shortAllow, false},
+	} {
+		w := newWorld(t, store.Level, records(row.stored)...)
+		v := w.view(w.change("-entry a"), w.change("-entry b"), w.change("-entry c"), w.change("-entry d"))
+		if refused := w.refusesEscape(v); refused != row.refused {
+			t.Errorf("%q: refused = %t, want %t", row.stored, refused, row.refused)
+		}
+	}
+}
+
+// matchCountingState counts the searches for the entries of a workload.
+type matchCountingState struct {
+	view.State
+	matches *int
+}
+
+func (s matchCountingState) MatchUpTo(sel []identity.Selector, limit int) []*identity.Entry {
+	*s.matches++
+	return s.State.MatchUpTo(sel, limit)
+}
+
+func TestSearchAtBothEndsOfACallIsLinear(t *testing.T) {
+	searches := func(entries int) (count int) {
+		// An entry keeps the allowed destinations from their default IDs, so each group of workloads has to be tried.
+		w := newWorld(t, store.Level,
+			records(withDefault+"rule deny deny web db; rule r allow ns/* ns/x/*; entry kept db k8s:ns:x")...)
+		var changes []Change
+		for i := range entries {
+			w.store(fmt.Sprintf("entry web%d web k8s:sa:web%[1]d", i))
+			w.store(fmt.Sprintf("entry db%d db k8s:sa:db%[1]d", i))
+			changes = append(changes, w.change(fmt.Sprint("-entry web", i)), w.change(fmt.Sprint("-entry db", i)))
+		}
+		if w.refusesEscape(view.New(matchCountingState{w.state, &count}, w.view(changes...).Changes...)) {
+			t.Errorf("deleting %d entries at each end is refused, although it allows no call", entries)
+		}
+		return count
+	}
+	if few, many := searches(10), searches(40); few == 0 || many > 4*few {
+		t.Errorf("10 entries at each end take %d searches and 40 take %d, want at most four times as many", few, many)
+	}
+}
