@@ -49,7 +49,8 @@ func TestMountsCountFromAConfirmedWrite(t *testing.T) {
 		want := func(root string, left time.Duration, lacking string) {
 			t.Helper()
 			got, err := m.TimeLeft(identity.AuthorityX509, root)
-			if got != left || (err == nil) != (lacking == "") || err != nil && !strings.Contains(err.Error(), lacking) {
+			hasOtherReason := err != nil && !strings.Contains(err.Error(), lacking)
+			if got != left || (err == nil) != (lacking == "") || hasOtherReason {
 				t.Fatalf("the %s root needs %v (%v), want %v (%s)", root, got, err, left, lacking)
 			}
 		}
