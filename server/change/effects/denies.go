@@ -106,8 +106,10 @@ func (p *plan) refuseEscapes(c view.Change) {
 			"which are too many to compare", maxCompared)
 	}
 
-	// One refusal of each name says enough, and accepting it covers the others.
-	found := map[warning.Name]bool{}
+	// Accepting a name covers all escapes with that name. The refusal explains the first one, and the search goes on so
+	// that the caller also sees the denies of the others.
+	escaped := map[warning.Name]affectedRecords{}
+	var first []escape
 	for _, s := range shifts {
 		for i, had := range s.before {
 			name, remedy := warning.IDChanged, "Deny the same for that ID first"
@@ -121,26 +123,40 @@ func (p *plan) refuseEscapes(c view.Change) {
 				remedy += ", or keep the default ID by giving their entry --keep-default first (keep_default in a " +
 					"file, keepDefaultID in a WorkloadIdentity)"
 			}
-			if found[name] {
+			denies := escaped[name]
+			if denies.full() {
 				continue
 			}
 
-			var escaped affectedRecords
+			isFirst := !denies.any()
 			if !s.has(s.after, had) {
-				p.findEscapedPolicies(s, had, &escaped)
+				p.findEscapedPolicies(s, had, &denies)
 			}
 			if i == 0 && s.presentsOther() {
-				p.findEscapedRules(s, &escaped)
+				p.findEscapedRules(s, &denies)
 			}
-			if escaped.any() {
-				found[name] = true
-				p.refuseEscape(name, s, had, escaped.String()+". "+remedy)
+			escaped[name] = denies
+			if isFirst && denies.any() {
+				first = append(first, escape{name: name, shift: s, had: had, denies: denies.String(), remedy: remedy})
 			}
 		}
 	}
+	for _, x := range first {
+		p.refuseEscape(x, escaped[x.name])
+	}
 }
 
-func (p *plan) refuseEscape(name warning.Name, s shift, had *identity.Entry, deniesAndRemedy string) {
+// escape says that the workloads of a shift would escape denies for the IDs of an entry that they had.
+type escape struct {
+	name           warning.Name
+	shift          shift
+	had            *identity.Entry
+	denies, remedy string
+}
+
+// refuseEscape takes the first escape of a name, and the denies of all escapes with that name.
+func (p *plan) refuseEscape(x escape, all affectedRecords) {
+	s := x.shift
 	show := func(e *identity.Entry) string {
 		id := string(s.idOf(e))
 		if !p.maySee(id) {
@@ -151,13 +167,19 @@ func (p *plan) refuseEscape(name warning.Name, s shift, had *identity.Entry, den
 		}
 		return "the ID " + id
 	}
-	w := Warning{Kind: Widens, Name: name, Refuses: true, Text: sentence("workloads would use %s in place of %s, so "+
-		"these deny intentions and policies would no longer apply to them: %s",
-		show(s.after[0]), show(had), deniesAndRemedy)}
+	w := Warning{Kind: Widens, Name: x.name, Refuses: true, Text: sentence("workloads would use %s in place of %s, "+
+		"so these deny intentions and policies would no longer apply to them: %s. %s",
+		show(s.after[0]), show(x.had), x.denies, x.remedy)}
 	for _, e := range s.after {
 		w.Concerns = append(w.Concerns, e.ID)
 	}
 	p.add(w)
+
+	if all.String() != x.denies {
+		w.Text = sentence("the change affects further workloads or IDs. In total, workloads would escape these deny "+
+			"intentions and policies: %s", all.String())
+		p.add(w)
+	}
 }
 
 // onlyTakesFrom reports whether the view's changes give the workloads of a shift nothing, or they may not even exist.

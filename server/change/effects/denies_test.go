@@ -2,6 +2,7 @@ package effects
 
 import (
 	"fmt"
+	"strings"
 	"testing"
 
 	"countersign.io/countersign/api/warning"
@@ -63,6 +64,38 @@ func TestEscapeAtBothEndsOfACall(t *testing.T) {
 		v := w.view(w.change("-entry a"), w.change("-entry b"), w.change("-entry c"), w.change("-entry d"))
 		if refused := w.refusesEscape(v); refused != row.refused {
 			t.Errorf("%q: refused = %t, want %t", row.stored, refused, row.refused)
+		}
+	}
+}
+
+// Accepting a name covers all its escapes, so the refusal has to show the denies of each.
+func TestRefusalNamesEveryEscapedDeny(t *testing.T) {
+	const (
+		// Some of the pods are left with the ID api, and others with the ID job.
+		stored = "entry e web k8s:ns:a; entry f api k8s:ns:a,k8s:sa:f; entry g job k8s:ns:a,k8s:sa:g;" +
+			"rule one deny web db; rule two deny web bank; rule r allow api db;"
+		total = "In total, workloads would escape these deny intentions and policies: "
+	)
+	var many strings.Builder
+	for i := range maxNamed {
+		fmt.Fprintf(&many, "rule d%d deny web lab/%[1]d;", i)
+	}
+
+	for further, want := range map[string]string{
+		"rule s allow job bank":                  total + "one, two",
+		many.String() + "rule s allow job lab/*": total + "one, d0, d1, d2, d3 and others",
+		"rule s allow job db":                    "",
+		"":                                       "",
+	} {
+		w := newWorld(t, store.Level, records(stored+further)...)
+		v := w.view(w.change("-entry e"))
+		w.wantRefusal(further, v, warning.IDChanged)
+
+		_, err := w.commit(t.Context(), v)
+		text := fmt.Sprint(err)
+		if !strings.Contains(text, "no longer apply to them: one.") || !strings.Contains(text, want) ||
+			(want == "" && strings.Contains(text, total)) {
+			t.Errorf("%q: the refusal is %q, want the first escape and then %q", further, text, want)
 		}
 	}
 }
