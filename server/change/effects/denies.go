@@ -293,6 +293,10 @@ func (p *plan) presentedIn(s shift, ids identity.Pattern) []shift {
 	})
 }
 
+// maxCachedShifts bounds the memory of presentedBy, in which a shift takes about a kilobyte. An entry with a template
+// can have a shift for the pattern of every deny.
+const maxCachedShifts = 50_000
+
 // presentedBy returns what the workloads that have presented an ID of the pattern present after all the view's changes.
 // It searches once for each pattern, because each changed entry at the other end of a deny asks.
 func (p *plan) presentedBy(ids identity.Pattern) []*callEnd {
@@ -325,6 +329,14 @@ func (p *plan) presentedBy(ids identity.Pattern) []*callEnd {
 				}
 			}
 		}
+	}
+
+	if p.cachedShifts >= maxCachedShifts {
+		clear(p.callEnds)
+		p.cachedShifts = 0
+	}
+	for _, end := range all {
+		p.cachedShifts += len(end.shifts)
 	}
 	p.callEnds[ids] = all
 	return all

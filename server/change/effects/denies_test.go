@@ -100,6 +100,23 @@ func TestRefusalNamesEveryEscapedDeny(t *testing.T) {
 	}
 }
 
+func TestCacheOfCallEndsIsBounded(t *testing.T) {
+	w := newWorld(t, store.Level, records(withDefault+"entry e t/{k8s:sa} k8s:ns:a")...)
+	p := w.planFor(t.Context(), w.view(w.change("-entry e")), true)
+	p.presentedBy(pattern("t/a"))
+	p.presentedBy(pattern("t/b"))
+	if len(p.callEnds) != 2 || p.cachedShifts != 2 {
+		t.Errorf("the cache has %d patterns and %d shifts, want 2 of each", len(p.callEnds), p.cachedShifts)
+	}
+
+	p.cachedShifts = maxCachedShifts
+	p.presentedBy(pattern("t/c"))
+	if len(p.callEnds) != 1 || p.cachedShifts != 1 {
+		t.Errorf("after it was full, the cache has %d patterns and %d shifts, want 1 of each", len(p.callEnds),
+			p.cachedShifts)
+	}
+}
+
 // matchCountingState counts the searches for the entries of a workload.
 type matchCountingState struct {
 	view.State

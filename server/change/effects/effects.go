@@ -155,6 +155,7 @@ type plan struct {
 	entries         *entryIndex                         // of indexEntries
 	presenting      *idindex.Index[shift]               // of presentedBy
 	callEnds        map[identity.Pattern][]*callEnd     // of presentedBy
+	cachedShifts    int                                 // in callEnds
 	denyingRules    *overlap.Index[*identity.Intention] // of denyRules
 	anyDenyRule     *bool                               // of hasDenyRules
 	denyingPolicies *overlap.Index[*secret.Policy]      // of denyPolicies
