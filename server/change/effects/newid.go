@@ -39,11 +39,15 @@ func (s shift) idsAfter() (ids []identity.Pattern) {
 // loses reports whether the workloads had the IDs of e, and no longer get them.
 func (s shift) loses(e *identity.Entry) bool { return s.has(s.before, e) && !s.has(s.after, e) }
 
-// has reports whether one of the entries gives the same IDs as e.
+// has reports whether one of the entries gives the same IDs as e. It compares the templates first, because filling them
+// in costs far more.
 func (s shift) has(entries []*identity.Entry, e *identity.Entry) bool {
-	return slices.ContainsFunc(entries, func(o *identity.Entry) bool {
-		return o.SPIFFEID == e.SPIFFEID || (s.idOf(o) == s.idOf(e) && !strings.HasSuffix(string(s.idOf(e)), "*"))
-	})
+	if slices.ContainsFunc(entries, func(o *identity.Entry) bool { return o.SPIFFEID == e.SPIFFEID }) {
+		return true
+	}
+	id := s.idOf(e)
+	return !strings.HasSuffix(string(id), "*") &&
+		slices.ContainsFunc(entries, func(o *identity.Entry) bool { return s.idOf(o) == id })
 }
 
 // matters reports whether the workloads lose an ID or present another, and still have one afterwards.
