@@ -44,12 +44,19 @@ func (a *affectedRecords) String() string {
 		return Some(a.names[:maxNamed]) + " and others"
 	case len(a.names) == 0 && !a.hidden:
 		return fmt.Sprintf("possibly some of more than %d related records, which are too many to compare", maxCompared)
-	case !a.hidden:
-		return Some(a.names)
-	case len(a.names) == 0:
-		return "records outside your scope"
 	}
-	return Some(a.names) + ", and records outside your scope"
+
+	var parts []string
+	if len(a.names) > 0 {
+		parts = append(parts, Some(a.names))
+	}
+	if a.hidden {
+		parts = append(parts, "records outside your scope")
+	}
+	if a.unsearched {
+		parts = append(parts, "possibly others")
+	}
+	return strings.Join(parts, ", and ")
 }
 
 // defaultLoss collects what one change of an entry takes from pods.

@@ -100,6 +100,24 @@ func TestRefusalNamesEveryEscapedDeny(t *testing.T) {
 	}
 }
 
+func TestRefusalSaysThatItsListMayBeIncomplete(t *testing.T) {
+	w := newWorld(t, store.Level, records("entry e web k8s:ns:a; entry f api k8s:ns:a; rule r allow api db;"+
+		"rule one deny web db")...)
+	wantRefusal := func(denies string) {
+		t.Helper()
+		_, err := w.commit(t.Context(), w.view(w.change("-entry e")))
+		if want := "no longer apply to them: " + denies + "."; !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("the refusal is %q, want %q in it", err, want)
+		}
+	}
+	wantRefusal("one")
+
+	for i := range maxCompared {
+		w.store(fmt.Sprintf("rule d%d deny web lab/%[1]d", i))
+	}
+	wantRefusal("one, and possibly others")
+}
+
 func TestCacheOfCallEndsIsBounded(t *testing.T) {
 	w := newWorld(t, store.Level, records(withDefault+"entry e t/{k8s:sa} k8s:ns:a")...)
 	p := w.planFor(t.Context(), w.view(w.change("-entry e")), true)
