@@ -2,6 +2,7 @@ package revocations
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -40,8 +41,8 @@ func (s *Service) addReadable(ctx context.Context, prefix string, ids, known []s
 			return err
 		}
 		for _, name := range page {
-			if err := ctx.Err(); err != nil {
-				return err
+			if ctx.Err() != nil {
+				return errors.New("the search timed out")
 			}
 			_, isKnown := slices.BinarySearch(known, name)
 			if isKnown || found[name] || !s.mayRead(ids, name) {

@@ -1,15 +1,24 @@
 package revocations
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
+	"google.golang.org/grpc"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/audit/logsearch"
 	"countersign.io/countersign/server/calls/authn/scope"
+	"countersign.io/countersign/server/calls/peers"
 )
 
 // secretsState has two names on each page.
@@ -78,6 +87,48 @@ func TestReadableSaysWhenItIsCutOff(t *testing.T) {
 		len(gaps) != 1 {
 		t.Errorf("got %d names and the gaps %q, want %d and one gap", len(got), gaps, maxListed)
 	}
+}
+
+// slowState takes a tenth of a second for each decision.
+type slowState struct{ secretsState }
+
+func (s slowState) DecideSecret(ids []string, name string, c secret.Capability) secret.Decision {
+	time.Sleep(100 * time.Millisecond)
+	return s.secretsState.DecideSecret(ids, name, c)
+}
+
+func (slowState) ACMEAccounts() []identity.ACMEAccount { return nil }
+func (slowState) Authorities() []identity.Authority    { return nil }
+func (slowState) History() epoch.History               { return epoch.History{} }
+
+func TestReportIsReadyBeforeTheDeadline(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const person = "spiffe://example.org/countersign/person/sso/ann"
+		state := slowState{secretsState{policies: secret.NewPolicies(
+			secret.Policy{Prefix: "shop/", ID: person, Can: []secret.Capability{secret.Read}},
+		)}}
+		for i := range maxListed {
+			state.names = append(state.names, fmt.Sprintf("shop/%04d", i))
+		}
+		endless := func(_ *adminv1.AuditQuery, out grpc.ServerStreamingServer[adminv1.ClusterRecords]) error {
+			<-out.Context().Done()
+			return out.Context().Err()
+		}
+		s := New(Config{
+			Self: peers.Self{Now: time.Now}, State: state, Logs: &logsearch.Logs{Now: time.Now, Query: endless},
+		})
+
+		ctx, cancel := context.WithTimeout(t.Context(), 15*time.Second)
+		defer cancel()
+		f := s.investigate(ctx, &revocation.Record{ID: person, CreatedAt: time.Now()})
+		if ctx.Err() != nil {
+			t.Error("the report was ready only after the call's deadline")
+		}
+		const gap = "not all secrets that may have been read are listed: the search timed out"
+		if len(f.readable) == 0 || !slices.Contains(f.gaps, gap) {
+			t.Errorf("got %d names and the gaps %q, want some names and the gap %q", len(f.readable), f.gaps, gap)
+		}
+	})
 }
 
 func TestReadableStaysWithinTheScope(t *testing.T) {

@@ -5,18 +5,22 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/authn/scope"
+	"countersign.io/countersign/server/calls/peers"
 )
 
 const (
 	maxListed = 1000
 	// maxServed bounds the workloads that are told apart for counting.
 	maxServed = 100_000
+	// reportTime bounds all searches of a report together. It exceeds the sum of their own limits.
+	reportTime = time.Minute
 )
 
 // report says who enforces a revocation, who must act, and which secrets to replace. It has three steps: search,
@@ -54,6 +58,10 @@ type findings struct {
 
 // investigate searches the audit logs, and meanwhile asks the members and the other clusters.
 func (s *Service) investigate(ctx context.Context, r *revocation.Record) *findings {
+	// The last step must end before the call does, or the caller would get a timeout in place of a report with gaps.
+	ctx, cancel := peers.WithinDeadline(ctx, reportTime)
+	defer cancel()
+
 	f := &findings{record: r}
 	var asking sync.WaitGroup
 	var peopleGaps []string
