@@ -258,7 +258,9 @@ func (p *plan) findEscapedRules(s shift, escaped *affectedRecords) {
 		for _, named := range p.presentedIn(s, own) {
 			ours, onlyTakes := endOf(named), p.onlyTakesFrom(named)
 			// The other end of a call may get another ID by the same changes.
-			for _, theirs := range p.presentedBy(other) {
+			others, complete := p.presentedBy(other)
+			escaped.unsearched = escaped.unsearched || !complete
+			for _, theirs := range others {
 				from, to := ours, theirs
 				if i >= len(outgoing) {
 					from, to = theirs, ours
@@ -293,13 +295,13 @@ func (p *plan) presentedIn(s shift, ids identity.Pattern) []shift {
 	})
 }
 
-// maxCachedShifts bounds the memory of presentedBy, in which a shift takes about a kilobyte. An entry with a template
-// can have a shift for the pattern of every deny.
+// maxCachedShifts bounds the work and the memory of presentedBy, in which a shift takes about a kilobyte. An entry with
+// a template can have a shift for the pattern of every deny.
 const maxCachedShifts = 50_000
 
 // presentedBy returns what the workloads that have presented an ID of the pattern present after all the view's changes.
 // It searches once for each pattern, because each changed entry at the other end of a deny asks.
-func (p *plan) presentedBy(ids identity.Pattern) []*callEnd {
+func (p *plan) presentedBy(ids identity.Pattern) (_ []*callEnd, complete bool) {
 	if p.presenting == nil {
 		p.presenting, p.callEnds = new(idindex.Index[shift]), map[identity.Pattern][]*callEnd{}
 		for i, c := range p.view.Changes {
@@ -310,7 +312,10 @@ func (p *plan) presentedBy(ids identity.Pattern) []*callEnd {
 		}
 	}
 	if all, known := p.callEnds[ids]; known {
-		return all
+		return all, true
+	}
+	if p.cachedShifts >= maxCachedShifts {
+		return nil, false
 	}
 
 	all, byID := []*callEnd{{id: ids, at: p.now}}, map[identity.Pattern]*callEnd{}
@@ -331,15 +336,11 @@ func (p *plan) presentedBy(ids identity.Pattern) []*callEnd {
 		}
 	}
 
-	if p.cachedShifts >= maxCachedShifts {
-		clear(p.callEnds)
-		p.cachedShifts = 0
-	}
 	for _, end := range all {
 		p.cachedShifts += len(end.shifts)
 	}
 	p.callEnds[ids] = all
-	return all
+	return all, true
 }
 
 // presentsSince returns when the first workload of an end presents an ID of the pattern, or the zero time if none does.

@@ -128,10 +128,11 @@ func TestCacheOfCallEndsIsBounded(t *testing.T) {
 	}
 
 	p.cachedShifts = maxCachedShifts
-	p.presentedBy(pattern("t/c"))
-	if len(p.callEnds) != 1 || p.cachedShifts != 1 {
-		t.Errorf("after it was full, the cache has %d patterns and %d shifts, want 1 of each", len(p.callEnds),
-			p.cachedShifts)
+	if _, complete := p.presentedBy(pattern("t/a")); !complete {
+		t.Error("at the limit, a pattern that was already searched has no answer")
+	}
+	if _, complete := p.presentedBy(pattern("t/c")); complete || len(p.callEnds) != 2 {
+		t.Errorf("at the limit, another pattern was searched (complete: %t, patterns: %d)", complete, len(p.callEnds))
 	}
 }
 
