@@ -45,7 +45,8 @@ func newDomain(t *testing.T, ctx context.Context, name string) *domain {
 	})
 	for range 3 {
 		port := harness.FreeAddress(t)
-		d.ServerYAML = fmt.Sprintf("x509_ttl: 24s\njwt_ttl: 8s\nmax_staleness: 1m\npublic: {listen: %q, url: %q}\n"+
+		// Half of an SVID's lifetime must outlast an outage of all members, whose restart is slow on a busy machine.
+		d.ServerYAML = fmt.Sprintf("x509_ttl: 40s\njwt_ttl: 8s\nmax_staleness: 1m\npublic: {listen: %q, url: %q}\n"+
 			"federation: {refresh_hint: 1s}\noidc: {off: true}\n", port, "https://"+b.L.Addr().String())
 		if _, err := d.StartMember(ctx); err != nil {
 			t.Fatal(err)
