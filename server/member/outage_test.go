@@ -1,8 +1,10 @@
 package member
 
 import (
+	"context"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -26,6 +28,31 @@ func (m virtualMember) memberTokenFile(t *testing.T) string {
 		t.Fatal(err)
 	}
 	return path
+}
+
+func TestRevocationIsReportedBeforeTheDeadline(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		network := simnet.New(1, time.Millisecond)
+		leader := startVirtual(t, network, 1, "")
+		startVirtual(t, network, 2, "join_token_file: "+leader.memberTokenFile(t))
+		silent := startVirtual(t, network, 3, "join_token_file: "+leader.memberTokenFile(t))
+		time.Sleep(20 * time.Second) // until all vote
+		mend := network.Add(simnet.Rule{From: silent.ip, Drop: true})
+		defer mend()
+
+		// A search would wait longer than this for the silent member.
+		ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
+		defer cancel()
+		made, err := adminv1.NewRevocationsClient(leader.socket).CreateRevocation(ctx,
+			&adminv1.CreateRevocationRequest{Id: "spiffe://example.org/web"})
+		if err != nil {
+			t.Fatalf("got %v, want the revocation with its report", err)
+		}
+		said := strings.Join(made.Warnings, "\n")
+		if !made.Report.GetSecretsIncomplete() || !strings.Contains(said, "a revoked key may still work") {
+			t.Errorf("report = %v and warnings = %q, want both to say what they lack", made.Report, said)
+		}
+	})
 }
 
 func TestOutageOfTheLeaderAndThenOfTheQuorum(t *testing.T) {

@@ -89,7 +89,7 @@ with --block the role operator. The SVIDs of admins, people and downstream clust
 				"see its report, run: `countersign revocation show %s`", shellword.Quote(g.Id)))
 		}
 		a.confirm("Created the revocation of %s", made.Name)
-		if made.Report != nil { // the member has waited for an absent one already
+		if made.Report != nil { // the member has searched the audit logs already
 			return a.printRevocation(cmd, made)
 		}
 		// The revocation is in force, so a report that fails is no failure of the command.

@@ -33,11 +33,10 @@ const maxBlock = 30 * 24 * time.Hour
 // CreateRevocation revokes SVIDs. It waits for a silent member before it writes only if that may change the outcome.
 func (s *Service) CreateRevocation(ctx context.Context,
 	req *adminv1.CreateRevocationRequest) (*adminv1.Revocation, error) {
-	ctx = skipmembers.Begin(ctx, skipmembers.SecondTime) // every search is tried briefly first
+	ctx = skipmembers.Begin(ctx, skipmembers.SecondTime) // a search before the write is tried briefly first
 	next, err := s.parse(ctx, req)
-	var gaps []string
 	if err == nil && req.Serial != "" {
-		gaps, err = s.findHolder(ctx, &next, req.Force)
+		err = s.findHolder(ctx, &next, req.Force)
 	}
 	if err != nil {
 		return nil, err
@@ -50,25 +49,25 @@ func (s *Service) CreateRevocation(ctx context.Context,
 		return s.revokePerson(ctx, req, next)
 	}
 	out, err := s.commit(ctx, req, next, nil)
-	if err != nil {
-		return nil, err
+	if err == nil && mayHaveSiblings(&next) {
+		s.complete(ctx, out)
 	}
-
-	incomplete := len(gaps) > 0
-	if stored, ok := s.cfg.State.Revocation(out.Name); ok {
-		warnings, silent := s.revokeSiblings(ctx, stored)
-		out.Warnings, incomplete = append(out.Warnings, warnings...), incomplete || silent
-	}
-	if incomplete {
-		s.addReport(ctx, out)
-	}
-	return out, nil
+	return out, err
 }
 
-// addReport is for a call that has met a silent member. A further call for the report would wait for it again.
-func (s *Service) addReport(ctx context.Context, out *adminv1.Revocation) {
+// complete revokes the siblings of a revocation that is in force, and adds the report, which shares their search. It
+// goes on if the caller hangs up, but keeps the call's deadline, so that a caller who waits learns what is left.
+func (s *Service) complete(ctx context.Context, out *adminv1.Revocation) {
+	deadline, limited := ctx.Deadline()
+	ctx = context.WithoutCancel(ctx)
+	if limited {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithDeadline(ctx, deadline)
+		defer cancel()
+	}
+
 	if r, ok := s.cfg.State.Revocation(out.Name); ok {
-		report, warnings := s.report(ctx, r.Subject())
+		report, warnings := s.report(ctx, r.Subject(), revokeSiblings)
 		out.Report, out.Warnings = report, append(out.Warnings, warnings...)
 	}
 }
@@ -172,15 +171,15 @@ func (s *Service) hasOtherIssuers() bool {
 		slices.ContainsFunc(s.cfg.State.Foreign(), func(f identity.Foreign) bool { return len(f.JWT) > 0 })
 }
 
-// findHolder adds whose a certificate is, because the role that its revocation needs depends on that. If the holder
-// stays unknown, it returns the gaps of the search.
-func (s *Service) findHolder(ctx context.Context, r *revocation.Record, force bool) (gaps []string, _ error) {
+// findHolder adds whose a certificate is, because the role that its revocation needs depends on that.
+func (s *Service) findHolder(ctx context.Context, r *revocation.Record, force bool) error {
 	// A silent member is awaited only if no other has issued the certificate, and the revocation depends on that.
 	attempts := []context.Context{skipmembers.Alone(ctx), skipmembers.Begin(ctx, skipmembers.BriefTime)}
 	if !force || effects.JudgedAsAWhole(ctx) {
 		attempts = append(attempts, ctx)
 	}
 	var issued *audit.Record
+	var gaps []string
 	for _, asking := range attempts {
 		issued, gaps = s.issuanceOf(asking, r)
 		if issued != nil || len(gaps) == 0 {
@@ -194,16 +193,16 @@ func (s *Service) findHolder(ctx context.Context, r *revocation.Record, force bo
 		if strings.Contains(workloadKey(issued), acmeAccount) {
 			r.ExpiresAt = r.ExpiresAt.Add(revocation.StolenACMEKeyTime)
 		}
-		return nil, nil
+		return nil
 	case force:
 		r.ExpiresAt = r.CreatedAt.Add(identity.MaxACMETTL + revocation.Leeway)
-		return gaps, nil
+		return nil
 	default:
 		found := "no member has issued it in the last eight days"
 		if len(gaps) > 0 {
 			found = "the audit logs that could be read do not have it (" + effects.Some(gaps) + ")"
 		}
-		return nil, fmt.Errorf("%w: serial number %s: %s. Check the number, or revoke by SPIFFE ID with --id. To "+
+		return fmt.Errorf("%w: serial number %s: %s. Check the number, or revoke by SPIFFE ID with --id. To "+
 			"revoke the number anyway, add --force (needs the role security). A member's own certificate cannot be "+
 			"revoked",
 			identity.ErrNotFound, r.Serial, found)

@@ -85,8 +85,8 @@ func (s *Service) revokePerson(ctx context.Context, req *adminv1.CreateRevocatio
 				"under other names: %w", err)
 		}
 	}
-	if len(search.gaps) > 0 {
-		s.addReport(ctx, out)
+	if len(search.gaps) > 0 { // a further call for the report would wait for a silent member again
+		s.complete(ctx, out)
 	}
 	return out, nil
 }

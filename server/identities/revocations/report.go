@@ -19,14 +19,23 @@ const (
 	maxListed = 1000
 	// maxServed bounds the workloads that are told apart for counting.
 	maxServed = 100_000
-	// reportTime bounds all searches of a report together. It exceeds the sum of their own limits.
+	// reportTime bounds the work for a report if the call has no earlier deadline.
 	reportTime = time.Minute
+)
+
+// siblingAction says what is done with the siblings that the search for a report finds.
+type siblingAction int
+
+const (
+	listSiblings siblingAction = iota
+	revokeSiblings
 )
 
 // report says who enforces a revocation, who must act, and which secrets to replace. It has three steps: search,
 // remove what the caller may not see, and put the rest into words (wording.go).
-func (s *Service) report(ctx context.Context, r *revocation.Record) (*adminv1.RevocationReport, []string) {
-	f := s.investigate(ctx, r)
+func (s *Service) report(ctx context.Context, r *revocation.Record,
+	action siblingAction) (*adminv1.RevocationReport, []string) {
+	f := s.investigate(ctx, r, action)
 	if set, limited := scope.From(ctx); limited {
 		f.restrictTo(set, s.cfg.State.Agent)
 	}
@@ -49,37 +58,48 @@ type findings struct {
 	exposed exposure
 	// readable has the further secrets that the policies allow, if the logs cannot show that they were not read.
 	readable []string
-	sameKey  []string // the IDs of the siblings that are not revoked
 	gaps     []string // what any of the searches may have missed
 	cutOff   bool     // a list has reached maxListed
+
+	sameKey       []string // the IDs of the siblings that are not revoked
+	sameKeyErr    error    // why one of them could not be revoked
+	sameKeyMissed bool     // there may be siblings that were not found
 
 	hiddenSecrets, hiddenReadable, hiddenIDs int // how many restrictTo has removed from exposed, readable and sameKey
 }
 
 // investigate searches the audit logs, and meanwhile asks the members and the other clusters.
-func (s *Service) investigate(ctx context.Context, r *revocation.Record) *findings {
+func (s *Service) investigate(ctx context.Context, r *revocation.Record, action siblingAction) *findings {
 	// The last step must end before the call does, or the caller would get a timeout in place of a report with gaps.
+	// The searches end earlier still. If they time out, there must be time to revoke the siblings that they have
+	// found, and to list the readable secrets.
 	ctx, cancel := peers.WithinDeadline(ctx, reportTime)
 	defer cancel()
+	searching, stop := peers.WithinDeadline(ctx, reportTime)
+	defer stop()
 
 	f := &findings{record: r}
 	var asking sync.WaitGroup
 	var peopleGaps []string
 	if kindOf(r) == ofPerson { // only members accept a person's SVID
-		asking.Go(func() { f.people, peopleGaps = s.coveredPeople(ctx, r) })
+		asking.Go(func() { f.people, peopleGaps = s.coveredPeople(searching, r) })
 	} else {
 		asking.Go(func() { f.enforcers = s.cfg.Enforcers(ctx, r.LogIndex()) })
 		asking.Go(func() { f.downstreams = s.judgeDownstreams(ctx, r) })
 		f.upstream, f.outsiders = s.judgeUpstream(r), s.cfg.Holders.OfRevocation()
 	}
-	f.history = s.history(ctx, r)
+	f.history = s.history(searching, r)
 	var siblingGaps []string
 	asking.Go(func() {
-		var left []sibling
-		left, siblingGaps = s.siblings(ctx, r, f.history)
-		f.sameKey = idsOf(left)
+		var found []sibling
+		found, siblingGaps = s.siblings(searching, r, f.history)
+		if action == revokeSiblings {
+			f.sameKeyErr = s.revokeEach(ctx, r, found)
+		}
+		f.sameKey = idsOf(slices.DeleteFunc(found, func(c sibling) bool { return s.isRevoked(c.certificate) }))
+		f.sameKeyMissed = mayHaveSiblings(r) && len(f.history.gaps)+len(siblingGaps) > 0
 	})
-	f.exposed = s.exposure(ctx, r, f.history)
+	f.exposed = s.exposure(searching, r, f.history)
 	asking.Wait()
 
 	f.limits, f.nameAlone = s.limits(r), s.blocksNameAlone(r)

@@ -18,7 +18,6 @@ import (
 	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/audit/logsearch"
 	"countersign.io/countersign/server/calls/rpc"
-	"countersign.io/countersign/server/calls/skipmembers"
 	"countersign.io/countersign/server/change/effects"
 	"countersign.io/countersign/server/change/write"
 	"countersign.io/countersign/store/txn"
@@ -34,8 +33,6 @@ const (
 	maxSiblings = 10_000
 	// sameRequest is how far apart the audit records of one request may be.
 	sameRequest = time.Second
-	// siblingsTime bounds the search and the writes, which go on if the caller hangs up.
-	siblingsTime = 2 * time.Minute
 	// siblingWriters lets the writes share the log's syncs.
 	siblingWriters = 32
 	// maxListedInAudit keeps the call's audit record short. The list of revocations has all siblings.
@@ -111,9 +108,12 @@ func (l *leakedKeys) siblingOf(c certificate, now time.Time) (sibling, bool) {
 	return sibling{c, slices.ContainsFunc(same, ofWorkload)}, len(same) > 0 && usable
 }
 
+// mayHaveSiblings is false for an agent's revocation, which covers all IDs of its workloads, and for a person's.
+func mayHaveSiblings(r *revocation.Record) bool { return kindOf(r) == ofSerial || kindOf(r) == ofID }
+
 // siblings returns those of a revocation that are not revoked yet, and what the search may have missed.
 func (s *Service) siblings(ctx context.Context, r *revocation.Record, h *history) (_ []sibling, gaps []string) {
-	if kind := kindOf(r); (kind != ofSerial && kind != ofID) || h.leaked.count == 0 {
+	if !mayHaveSiblings(r) || h.leaked.count == 0 {
 		return nil, nil
 	}
 
@@ -129,7 +129,7 @@ func (s *Service) siblings(ctx context.Context, r *revocation.Record, h *history
 		}
 	}, queries...)
 	if len(found) == maxSiblings || h.leaked.count == maxServed {
-		gaps = append(gaps, "too many certificates have the revoked keys. Revoke the workloads' other SPIFFE IDs")
+		gaps = append(gaps, "too many certificates have the revoked keys")
 	}
 	return slices.Collect(maps.Values(found)), gaps
 }
@@ -164,34 +164,10 @@ func (s *Service) isRevoked(c certificate) bool {
 	return ok && !r.Deleted && c.revision < r.LogIndex()
 }
 
-// revokeSiblings follows the write of a revocation, and a revocation that is repeated after a crash catches up on it.
-// It first revokes what the members that answer at once know of. silent says that a search stayed incomplete.
-//
-// It returns no error, because the revocation is in force. The report names the siblings that are left.
-func (s *Service) revokeSiblings(ctx context.Context, r *revocation.Record) (warnings []string, silent bool) {
-	if kind := kindOf(r); r.ID == "" || (kind != ofSerial && kind != ofID) {
-		return nil, false
-	}
-	ctx = effects.AfterVerdict(txn.Require(context.WithoutCancel(ctx), nil))
-	ctx, cancel := context.WithTimeout(ctx, siblingsTime)
-	defer cancel()
-
-	var failure error
-	for _, asking := range []context.Context{skipmembers.Begin(ctx, skipmembers.BriefTime), ctx} {
-		h := s.history(asking, r)
-		found, gaps := s.siblings(asking, r, h)
-		failure = s.revokeEach(ctx, r, found)
-		if silent = len(gaps)+len(h.gaps) > 0; !silent || len(found) == maxSiblings {
-			break
-		}
-	}
-	if failure != nil {
-		warnings = append(warnings, fmt.Sprintf("not every certificate with the same key was revoked: %v", failure))
-	}
-	return warnings, silent
-}
-
+// revokeEach follows the write of a revocation, and a revocation that is repeated after a crash catches up on it.
 func (s *Service) revokeEach(ctx context.Context, r *revocation.Record, found []sibling) error {
+	ctx = effects.AfterVerdict(txn.Require(ctx, nil))
+
 	var writers errgroup.Group
 	writers.SetLimit(siblingWriters)
 	for i, c := range found {

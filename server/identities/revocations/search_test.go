@@ -1,7 +1,6 @@
 package revocations
 
 import (
-	"context"
 	"fmt"
 	"slices"
 	"testing"
@@ -177,27 +176,6 @@ func TestExposureHasTheReadsByTheIDIfTheLogIsTooLarge(t *testing.T) {
 		got := New(Config{Logs: logs}).exposure(t.Context(), r, h)
 		if !slices.Equal(got.secrets, []string{"ours"}) || !logsearch.TimedOut(got.gaps) {
 			t.Errorf("secrets = %q and gaps = %q, want the read by the ID and the timeout", got.secrets, got.gaps)
-		}
-	})
-}
-
-func TestExposureLeavesTimeForTheAnswer(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		logs := logsWith(nil)
-		logs.Query = func(_ *adminv1.AuditQuery, out grpc.ServerStreamingServer[adminv1.ClusterRecords]) error {
-			<-out.Context().Done()
-			return out.Context().Err()
-		}
-		h := &history{}
-		h.workloads.add(&audit.Record{Workload: []string{"k8s:pod-uid:1"}})
-
-		const timeout = 7 * time.Second
-		deadline := time.Now().Add(timeout)
-		ctx, cancel := context.WithDeadline(t.Context(), deadline)
-		defer cancel()
-		got := New(Config{Logs: logs}).exposure(ctx, &revocation.Record{ID: searchTD + "/web", Revision: 5}, h)
-		if left := time.Until(deadline); left < timeout/10 || !logsearch.TimedOut(got.gaps) {
-			t.Errorf("%v is left and gaps = %q, want at least %v and the timeout", left, got.gaps, timeout/10)
 		}
 	})
 }

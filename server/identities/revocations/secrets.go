@@ -11,7 +11,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/audit/logsearch"
-	"countersign.io/countersign/server/calls/peers"
 )
 
 // A workload gets a secret once, and keeps it beside its key for as long as it runs. So a thief may know every secret
@@ -19,9 +18,6 @@ import (
 
 // reportLag is how much later than a read its agent may report it.
 const reportLag = 5 * time.Minute
-
-// exposureTime bounds all searches for secrets together. It exceeds the sum of their own limits.
-const exposureTime = 30 * time.Second
 
 // maxTexts is how many texts a search looks for in each line. With more, it is faster to parse all deliveries.
 const maxTexts = 16
@@ -80,11 +76,6 @@ func (s *Service) exposure(ctx context.Context, r *revocation.Record, h *history
 	if r.ID == "" {
 		return exposure{}
 	}
-
-	// Each search may use nine tenths of the time that is left. Without a shared deadline, several searches that time
-	// out would leave too little to finish the report and record the call, and the caller would get no report at all.
-	ctx, cancel := peers.WithinDeadline(ctx, exposureTime)
-	defer cancel()
 
 	agents, gaps := s.agentsOf(r)
 	out, names, ids := exposure{since: h.from}, map[string]bool{}, map[string]bool{}

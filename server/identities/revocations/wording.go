@@ -49,6 +49,9 @@ func (f *findings) warnings() []string {
 			"a new username. Block their OIDC subject, or repeat the block once the audit log has a login attempt by "+
 			"the person")
 	}
+	if f.sameKeyErr != nil {
+		warnings = append(warnings, "not every certificate with the same key was revoked: "+f.sameKeyErr.Error())
+	}
 	if others := f.sameKey; len(others) > 0 || f.hiddenIDs > 0 {
 		which := "other IDs"
 		if len(others) > 0 {
@@ -56,6 +59,11 @@ func (f *findings) warnings() []string {
 		}
 		warnings = append(warnings, "a revoked key still works with certificates for "+which+". To revoke those "+
 			"too, repeat the revocation in this cluster")
+	}
+	if f.sameKeyMissed {
+		warnings = append(warnings, "a revoked key may still work with other certificates, because the search for "+
+			"them was incomplete. Repeat the revocation in this cluster. If this warning stays, run this for each "+
+			"other SPIFFE ID of the workload: `countersign revocation create --id ID`")
 	}
 	if n := f.hiddenSecrets; n > 0 {
 		warnings = append(warnings, fmt.Sprintf("%s outside your scopes %s read too. Tell an operator with a "+

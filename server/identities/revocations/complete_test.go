@@ -1,0 +1,129 @@
+package revocations
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/authority/livesvids"
+	"countersign.io/countersign/server/authority/rollout"
+	"countersign.io/countersign/server/calls/peers"
+)
+
+// siblingState has the revocation of web, and takes one more.
+type siblingState struct {
+	slowState
+	first     *revocation.Record
+	writeTime time.Duration
+	second    atomic.Pointer[revocation.Record]
+}
+
+func (s *siblingState) Revocation(key string) (*revocation.Record, bool) {
+	if r := s.second.Load(); r != nil && r.Key() == key {
+		return r, true
+	}
+	return s.first, key == web
+}
+
+func (s *siblingState) Revoke(ctx context.Context, r revocation.Record) (revocation.Record, error) {
+	select {
+	case <-time.After(s.writeTime):
+		s.second.Store(&r)
+		return r, nil
+	case <-ctx.Done():
+		return r, ctx.Err()
+	}
+}
+
+func (*siblingState) Foreign() []identity.Foreign               { return nil }
+func (*siblingState) DownstreamIDs() []string                   { return nil }
+func (*siblingState) Downstream(string) (*identity.Entry, bool) { return nil, false }
+
+func TestCompleteSaysInTimeWhatIsLeft(t *testing.T) {
+	const timeout, brief = 15 * time.Second, 500 * time.Millisecond
+	const left, missed = "a revoked key still works with certificates for " + jobs, "a revoked key may still work"
+	for name, c := range map[string]struct {
+		writeTime                time.Duration
+		largeLog, callerHangsUp  bool
+		wantRevoked, wantMissing bool
+	}{
+		"a small log":            {writeTime: brief, wantRevoked: true},
+		"the caller hangs up":    {writeTime: brief, callerHangsUp: true, wantRevoked: true},
+		"every search times out": {writeTime: brief, largeLog: true, wantRevoked: true, wantMissing: true},
+		"the write hangs":        {writeTime: time.Hour},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				now := time.Now()
+				issued := func(id, serial string) audit.Event {
+					return audit.Event{
+						Time: now.Add(-time.Minute), NotAfter: now.Add(time.Hour), Action: audit.IssueX509,
+						Subjects: []string{id}, Serial: serial, Workload: []string{"k8s:pod-uid:1"}, Revision: 4,
+					}
+				}
+				logs := logsWith([]audit.Event{issued(web, "4f1c9a60d2e87b35"), issued(jobs, "4f1c9a60d2e87b36")})
+				answer := logs.Query
+				var searches atomic.Int32 // for siblings
+				logs.Query = func(q *adminv1.AuditQuery, out grpc.ServerStreamingServer[adminv1.ClusterRecords]) error {
+					if q.Who != "" {
+						searches.Add(1)
+					}
+					err := answer(q, out)
+					if c.largeLog {
+						<-out.Context().Done()
+						return out.Context().Err()
+					}
+					return err
+				}
+
+				state := &siblingState{
+					writeTime: c.writeTime,
+					first: &revocation.Record{
+						ID: web, Revision: 5, Cluster: 1, CreatedAt: now, BlockUntil: now.Add(time.Hour),
+					},
+				}
+				state.names = []string{"shop/a", "shop/b"}
+				state.policies = secret.NewPolicies(
+					secret.Policy{Prefix: "shop/", ID: web, Can: []secret.Capability{secret.Read}})
+				s := New(Config{
+					Self: peers.Self{Now: time.Now}, State: state, Logs: logs, Holders: &rollout.List{Entries: state},
+					Enforcers: func(context.Context, uint64) livesvids.Enforcers { return livesvids.Enforcers{} },
+				})
+
+				ctx, cancel := context.WithTimeout(t.Context(), timeout)
+				defer cancel()
+				if c.callerHangsUp {
+					cancel()
+				}
+				out := &adminv1.Revocation{Name: web}
+				s.complete(ctx, out)
+
+				if rest := timeout - time.Since(now); rest < timeout/10 || out.Report == nil {
+					t.Fatalf("%v is left and report = %v, want at least %v and a report", rest, out.Report, timeout/10)
+				}
+				if revoked := state.second.Load() != nil; revoked != c.wantRevoked || searches.Load() != 1 {
+					t.Errorf("revoked = %t after %d searches, want %t after 1", revoked, searches.Load(), c.wantRevoked)
+				}
+				said := strings.Join(out.Warnings, "\n")
+				if strings.Contains(said, left) == c.wantRevoked || strings.Contains(said, missed) != c.wantMissing {
+					t.Errorf("warnings = %q, want a sibling left: %t, and an incomplete search: %t",
+						said, !c.wantRevoked, c.wantMissing)
+				}
+				if got := out.Report.ReadableSecrets; slices.Equal(got, state.names) != c.largeLog {
+					t.Errorf("readable secrets = %q, want all of them only if a search timed out", got)
+				}
+			})
+		})
+	}
+}
