@@ -22,6 +22,7 @@ func ParseTemplate(s string) (Template, error) {
 	if len(s) > 2048 {
 		return t, fmt.Errorf("%w: the template is too long (%d bytes, the limit is 2048)", ErrInvalid, len(s))
 	}
+	t.parts = make([]part, 0, 2*strings.Count(s, "{")+1)
 	for rest := s; rest != ""; {
 		open := strings.IndexByte(rest, '{')
 		if open < 0 {
@@ -96,12 +97,7 @@ func (t Template) Expand(sel []Selector) (string, error) {
 			b.WriteString(p.literal)
 			continue
 		}
-		value, n := "", 0
-		for _, s := range sel {
-			if name, v := s.placeholder(); name == p.name {
-				value, n = v, n+1
-			}
-		}
+		value, n := p.valueIn(sel)
 		if n != 1 {
 			return "", fmt.Errorf("%w: cannot fill in template %q, because the workload has %d values for {%s} "+
 				"instead of exactly one",
@@ -115,6 +111,31 @@ func (t Template) Expand(sel []Selector) (string, error) {
 		b.WriteString(value)
 	}
 	return b.String(), nil
+}
+
+// Fill is Expand for selectors that may be only some of a workload's. Where Expand would fail, it writes unknown.
+func (t Template) Fill(sel []Selector, unknown string) string {
+	texts := make([]string, 0, 8)
+	for _, p := range t.parts {
+		if p.name == "" {
+			texts = append(texts, p.literal)
+		} else if value, n := p.valueIn(sel); n == 1 && spiffeid.ValidatePathSegment(value) == nil {
+			texts = append(texts, value)
+		} else {
+			texts = append(texts, unknown)
+		}
+	}
+	return strings.Join(texts, "")
+}
+
+// valueIn returns a placeholder's last value among the selectors, and how many values they have for it.
+func (p part) valueIn(sel []Selector) (value string, n int) {
+	for _, s := range sel {
+		if name, v := s.placeholder(); name == p.name {
+			value, n = v, n+1
+		}
+	}
+	return value, n
 }
 
 // ExpandID fills an ID template and checks the result: a valid SPIFFE ID of the trust domain with a path,

@@ -161,16 +161,7 @@ func fill(template string, sel []identity.Selector) (filled string, ok bool) {
 	if err != nil || strings.Contains(template, unknown) {
 		return "", false
 	}
-	for _, name := range t.Names() {
-		placeholder, value := "{"+name+"}", unknown
-		if one, err := identity.ParseTemplate(placeholder); err == nil {
-			if fixed, err := one.Expand(sel); err == nil {
-				value = fixed
-			}
-		}
-		template = strings.ReplaceAll(template, placeholder, value)
-	}
-	return template, true
+	return t.Fill(sel, unknown), true
 }
 
 // unknown stands for any text without a slash. No ID, name or pattern has it, so a prefix or suffix that fits a filled
