@@ -140,7 +140,10 @@ func (x *Index[T]) findInFolders(found []T, a, b string, limit int) (_ []T, comp
 		}
 		return out, left >= 0
 	}
-	more, complete := try(x.byA, Key{A: a}, func(k Key) bool { return within(k.A, a) })
+	var more []T
+	if a != "" || x.byA.Len() <= limit { // the empty name has all records
+		more, complete = try(x.byA, Key{A: a}, func(k Key) bool { return within(k.A, a) })
+	}
 	if !complete {
 		more, complete = try(x.byB, Key{B: b}, func(k Key) bool { return within(k.B, b) })
 	}

@@ -51,6 +51,7 @@ func TestFindSkipsOtherRecords(t *testing.T) {
 	x.Put(Key{"ns/shop/web", "ns/pay/api", ""}, -1)
 	for _, q := range [][2]string{
 		{"ns/shop/web", "*"}, {"*", "ns/pay/api"}, {"ns/shop/*", "ns/pay/*"}, {"ns/shop/web", "ns/pay/api"},
+		{"*", "ns/pay/*"},
 	} {
 		if got, complete := x.Find(q[0], q[1], 1); !complete || !slices.Equal(got, []int{-1}) {
 			t.Errorf("%v: got %v (complete: %t)", q, got, complete)

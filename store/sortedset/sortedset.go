@@ -62,6 +62,14 @@ func (s *Set[T]) Remove(v T) {
 // Empty reports whether the set has no values.
 func (s *Set[T]) Empty() bool { return len(s.chunks) == 0 }
 
+// Len returns the number of values.
+func (s *Set[T]) Len() (n int) {
+	for _, chunk := range s.chunks {
+		n += len(chunk)
+	}
+	return n
+}
+
 // From yields the values that are not below v, in order.
 func (s *Set[T]) From(v T) iter.Seq[T] {
 	return func(yield func(T) bool) {
