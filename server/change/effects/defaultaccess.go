@@ -128,6 +128,11 @@ func (l *defaultLoss) compare(d *identity.Entry) {
 		return s
 	}
 
+	// If the pods share one default ID, every record names all of them or none, so one shift decides.
+	if !strings.HasSuffix(string(id), "*") && !namedBy(id).matters() {
+		return
+	}
+
 	policies, _ := l.policiesOverlapping(secret.Root, id)
 	for _, x := range policies {
 		if x.Deny || l.allowPolicies.full() {

@@ -52,8 +52,8 @@ func (p *plan) defaultChanges(id string, of *identity.Entry) bool {
 			return o.Expired(p.now) || o.ProcessesOnly() && namesPods(of)
 		})
 	}
-	before := usable(p.view.Before.MatchUpTo(of.Selectors, maxMatched))
-	after := usable(p.view.MatchUpTo(of.Selectors, maxMatched))
+	before, after := p.view.MatchBoth(of.Selectors, maxMatched)
+	before, after = usable(before), usable(after)
 	if len(before) == 0 || len(after) == 0 {
 		return false
 	}

@@ -219,7 +219,7 @@ func (p *plan) inClusters(sel []identity.Selector) (all [][]identity.Selector) {
 // overTime returns the shifts of some workloads that matter: at s.at, and whenever one of their entries expires later.
 func (p *plan) overTime(s shift) (all []shift) {
 	times := []time.Time{s.at}
-	for _, e := range slices.Concat(p.view.Before.MatchUpTo(s.sel, maxMatched), p.view.MatchUpTo(s.sel, maxMatched)) {
+	for _, e := range slices.Concat(p.view.MatchBoth(s.sel, maxMatched)) {
 		if e.ExpiresAt.After(s.at) && !slices.ContainsFunc(times, e.ExpiresAt.Equal) {
 			times = append(times, e.ExpiresAt)
 		}
@@ -234,9 +234,11 @@ func (p *plan) overTime(s shift) (all []shift) {
 
 // resolve sets the entries of a shift.
 func (p *plan) resolve(s shift) shift {
+	sel := identity.SortSelectors(append(slices.Clone(s.sel), identity.Withdrawn))
+	before, after := p.view.MatchBoth(sel, maxMatched)
 	var withheld []*identity.Entry
-	s.before, withheld = p.entriesOf(p.view.Before, s)
-	s.after, _ = p.entriesOf(p.view, s)
+	s.before, withheld = p.entriesOf(p.view.Before, before, s)
+	s.after, _ = p.entriesOf(p.view, after, s)
 	switch {
 	case s.revived != nil:
 		s.before = []*identity.Entry{s.revived}
@@ -248,18 +250,16 @@ func (p *plan) resolve(s shift) shift {
 
 // entrySource is the state before or after the changes.
 type entrySource interface {
-	MatchUpTo(sel []identity.Selector, limit int) []*identity.Entry
 	KubeCluster(name string) (*identity.KubeCluster, bool)
 	AdminEntries(id string) []*identity.Entry
 	DownstreamEntries(id string) []*identity.Entry
 }
 
-// entriesOf returns the entries that issuance would use. If it has none, withheld has the withdrawn entries that keep
-// the default ID from the workloads.
-func (p *plan) entriesOf(state entrySource, s shift) (live, withheld []*identity.Entry) {
+// entriesOf returns the entries that issuance would use, given those that match. If it has none, withheld has the
+// withdrawn entries that keep the default ID from the workloads.
+func (p *plan) entriesOf(state entrySource, matching []*identity.Entry, s shift) (live, withheld []*identity.Entry) {
 	ofPods, keepsDefault := namesPods(&identity.Entry{Selectors: s.sel}), false
-	sel := identity.SortSelectors(append(slices.Clone(s.sel), identity.Withdrawn))
-	for _, e := range state.MatchUpTo(sel, maxMatched) {
+	for _, e := range matching {
 		switch {
 		case e.Expired(s.at), ofPods && (&identity.Entry{Selectors: withoutWithdrawn(e.Selectors)}).ProcessesOnly():
 		case isWithdrawn(e):

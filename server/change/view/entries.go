@@ -187,6 +187,12 @@ func (v *View) MatchUpTo(sel []identity.Selector, limit int) []*identity.Entry {
 	return v.matchAfter(v.Before.MatchUpTo(sel, limit), sel, limit)
 }
 
+// MatchBoth returns the results of MatchUpTo before and after the changes, from one search in the store.
+func (v *View) MatchBoth(sel []identity.Selector, limit int) (before, after []*identity.Entry) {
+	before = v.Before.MatchUpTo(sel, limit)
+	return before, v.matchAfter(slices.Clip(before), sel, limit)
+}
+
 // Excludes is identity.KubeCluster.Excludes for any version of an entry. An update keeps the time of its creation, and
 // a cluster's replacement keeps what that excludes, so the stored records decide.
 func (v *View) Excludes(cluster string, e *identity.Entry) bool {
