@@ -115,6 +115,44 @@ func TestReservationAgreesWithEachEntry(t *testing.T) {
 	}
 }
 
+func TestEntriesNearAgreeWithEachEntry(t *testing.T) {
+	forRandomPlans(t, func(p *plan, random randomrecords.Source) {
+		for range 20 {
+			e := random.Entry("changed")
+			near := p.entriesNear(e)
+			for _, o := range p.indexEntries().all {
+				if _, common := commonWorkloads(e, o); common && !slices.Contains(near, o) {
+					t.Fatalf("the entries near %q lack that with %q", e.Selectors, o.Selectors)
+				}
+			}
+		}
+	})
+}
+
+// Otherwise each changed entry for pods would be compared with all entries for hosts and for tokens.
+func TestEntriesNearAreForTheSameKindOfWorkload(t *testing.T) {
+	const pod, host, job = "k8s:ns:a", "agent:label:role:web,unix:uid:1", "idp:name:ci,idp:claim:ref:main"
+	w := newWorld(t, store.Level)
+	var changes []Change
+	for _, text := range []string{
+		"pod a " + pod, "host b " + host, "job c " + job, "machine d agent:kind:kube",
+		"pod2 e k8s:ns:b", "host2 f agent:label:role:db,unix:uid:2", "job2 g idp:name:ci,idp:claim:ref:next",
+	} {
+		changes = append(changes, w.change("entry "+text))
+	}
+	p := w.planFor(t.Context(), w.view(changes...), true)
+
+	for selectors, want := range map[string][]string{pod: {"pod", "machine"}, host: {"host", "machine"}, job: {"job"}} {
+		var got []string
+		for _, o := range p.entriesNear(w.change("entry e web " + selectors).PutEntry) {
+			got = append(got, o.ID)
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("the entries near %s are %q, want %q", selectors, got, want)
+		}
+	}
+}
+
 // countingState counts the searches through all entries.
 type countingState struct {
 	view.State

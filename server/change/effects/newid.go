@@ -309,10 +309,20 @@ func (p *plan) isDenied(e *identity.Entry) bool {
 		slices.ContainsFunc(to, func(r *identity.Intention) bool { return r.To != all })
 }
 
+// target says for which kinds of workload an entry is.
+type target struct{ tokens, processes, pods bool }
+
+func targetOf(e *identity.Entry) target {
+	return target{tokens: e.NamesProvider(), processes: e.ProcessesOnly(), pods: namesPods(e)}
+}
+
+func (t target) overlaps(o target) bool {
+	return t.tokens == o.tokens && (!t.processes || !o.pods) && (!t.pods || !o.processes)
+}
+
 // commonWorkloads returns the selectors of the workloads that match both entries, or false if there can be none.
 func commonWorkloads(a, b *identity.Entry) ([]identity.Selector, bool) {
-	if a.NamesProvider() != b.NamesProvider() || (a.ProcessesOnly() && namesPods(b)) ||
-		(b.ProcessesOnly() && namesPods(a)) {
+	if !targetOf(a).overlaps(targetOf(b)) {
 		return nil, false
 	}
 
@@ -342,10 +352,16 @@ func slotOrClaim(s identity.Selector) string {
 type entryIndex struct {
 	all     []*identity.Entry
 	having  map[identity.Selector][]*identity.Entry
-	lacking map[string][]*identity.Entry // by slot, filled on first use
+	lacking map[string][]*identity.Entry     // by slot, filled on first use
+	open    map[targetSlot][]*identity.Entry // those of lacking that overlap a target, filled on first use
 
 	givers   []*identity.Entry // of giversOf
 	byPrefix map[string][]int  // indexes of givers
+}
+
+type targetSlot struct {
+	target target
+	slot   string
 }
 
 func (p *plan) indexEntries() *entryIndex {
@@ -353,7 +369,10 @@ func (p *plan) indexEntries() *entryIndex {
 		return p.entries
 	}
 
-	x := &entryIndex{having: map[identity.Selector][]*identity.Entry{}, lacking: map[string][]*identity.Entry{}}
+	x := &entryIndex{
+		having: map[identity.Selector][]*identity.Entry{}, lacking: map[string][]*identity.Entry{},
+		open: map[targetSlot][]*identity.Entry{},
+	}
 	after, _ := p.view.Entries("", 0)
 	x.all = slices.Clone(after)
 	for _, c := range p.view.Changes {
@@ -379,9 +398,9 @@ func (p *plan) indexEntries() *entryIndex {
 }
 
 // entriesNear returns the entries that may have a workload in common with e, and some others. Files can replace
-// thousands of entries, so it leaves out those that e's most telling selector rules out.
+// thousands of entries, so it leaves out those that e's target and its most telling selector rule out.
 func (p *plan) entriesNear(e *identity.Entry) []*identity.Entry {
-	l := p.indexEntries()
+	l, key := p.indexEntries(), targetSlot{target: targetOf(e)}
 	same, open := l.all, []*identity.Entry(nil)
 	for _, s := range e.Selectors {
 		one := slotOrClaim(s)
@@ -396,10 +415,15 @@ func (p *plan) entriesNear(e *identity.Entry) []*identity.Entry {
 			l.lacking[one] = lacking
 		}
 		if len(l.having[s])+len(lacking) < len(same)+len(open) {
-			same, open = l.having[s], lacking
+			same, open, key.slot = l.having[s], lacking, one
 		}
 	}
-	return slices.Concat(same, open)
+
+	if _, known := l.open[key]; !known {
+		apart := func(o *identity.Entry) bool { return !key.target.overlaps(targetOf(o)) }
+		l.open[key] = slices.DeleteFunc(slices.Clone(open), apart)
+	}
+	return slices.Concat(same, l.open[key])
 }
 
 // idFor returns the narrowest pattern that has the IDs which an entry gives to workloads with the selectors.
