@@ -314,11 +314,11 @@ func (p *plan) presentedBy(ids identity.Pattern) (_ []*callEnd, complete bool) {
 	if all, known := p.callEnds[ids]; known {
 		return all, true
 	}
-	if p.cachedShifts >= maxCachedShifts {
-		return nil, false
-	}
 
 	all, byID := []*callEnd{{id: ids, at: p.now}}, map[identity.Pattern]*callEnd{}
+	if p.cachedShifts >= maxCachedShifts {
+		return all, false // the workloads that keep their IDs need no search
+	}
 	for s := range p.presenting.Overlapping(idindex.OfPattern(ids)) {
 		for _, named := range p.presentedIn(s, ids) {
 			id := named.idOf(named.after[0])

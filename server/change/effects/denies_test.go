@@ -136,6 +136,24 @@ func TestCacheOfCallEndsIsBounded(t *testing.T) {
 	}
 }
 
+// Accepting the refusal lifts the denies, so it must name those that need no further search.
+func TestRefusalAtTheLimitOfCallEndsNamesKnownDenies(t *testing.T) {
+	const stored = "entry e web k8s:ns:a; entry f api k8s:ns:a; rule one deny web db;"
+	for allow, want := range map[string]string{
+		"rule r allow api db": "apply to them: one, and possibly others.",
+		"":                    "apply to them: possibly some of",
+	} {
+		w := newWorld(t, store.Level, records(stored+allow)...)
+		p := w.planFor(t.Context(), w.view(w.change("-entry e")), true)
+		p.cachedShifts = maxCachedShifts
+
+		p.refuseEscapes(p.view.Changes[0])
+		if len(p.Warnings) != 1 || !p.Warnings[0].Stops() || !strings.Contains(p.Warnings[0].Text, want) {
+			t.Errorf("%q: warnings = %+v, want a refusal with %q", allow, p.Warnings, want)
+		}
+	}
+}
+
 // matchCountingState counts the searches for the entries of a workload.
 type matchCountingState struct {
 	view.State
