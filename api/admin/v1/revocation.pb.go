@@ -129,7 +129,7 @@ type Revocation struct {
 	Revision      uint64                 `protobuf:"varint,9,opt,name=revision,proto3" json:"revision,omitempty"`
 	FromUpstream  bool                   `protobuf:"varint,20,opt,name=from_upstream,json=fromUpstream,proto3" json:"from_upstream,omitempty"` // the upstream cluster has made it
 	Warnings      []string               `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"`
-	Report        *RevocationReport      `protobuf:"bytes,11,opt,name=report,proto3" json:"report,omitempty"` // only GetRevocation sets it
+	Report        *RevocationReport      `protobuf:"bytes,11,opt,name=report,proto3" json:"report,omitempty"` // CreateRevocation may leave it out
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
