@@ -295,9 +295,16 @@ func (p *plan) presentedIn(s shift, ids identity.Pattern) []shift {
 	})
 }
 
-// maxCachedShifts bounds the work and the memory of presentedBy, in which a shift takes about a kilobyte. An entry with
-// a template can have a shift for the pattern of every deny.
+// maxCachedShifts bounds the memory of presentedBy's results, in which a shift takes about a kilobyte. An entry with a
+// template can have a shift for the pattern of every deny.
 const maxCachedShifts = 50_000
+
+// callHasEnded reports whether the caller has gone. The search at the other end of a deny covers all changes while one
+// is judged, so it must notice that itself. Otherwise a large file would keep later calls waiting for their turn.
+func (p *plan) callHasEnded() bool { return p.call().Err() != nil }
+
+// givesUp reports whether presentedBy must stop. It stays true, so no answer from a partial index counts as complete.
+func (p *plan) givesUp() bool { return p.cachedShifts >= maxCachedShifts || p.callHasEnded() }
 
 // presentedBy returns what the workloads that have presented an ID of the pattern present after all the view's changes.
 // It searches once for each pattern, because each changed entry at the other end of a deny asks.
@@ -305,21 +312,24 @@ func (p *plan) presentedBy(ids identity.Pattern) (_ []*callEnd, complete bool) {
 	if p.presenting == nil {
 		p.presenting, p.callEnds = new(idindex.Index[shift]), map[identity.Pattern][]*callEnd{}
 		for i, c := range p.view.Changes {
+			if p.givesUp() {
+				break
+			}
 			shifts, _ := p.shiftsOf(c) // each change is refused by itself if it has too many
 			for j, s := range shifts {
 				p.presenting.Add(idindex.OfTemplate(s.before[0].SPIFFEID, s.sel), fmt.Sprint(i, j), s)
 			}
 		}
 	}
-	if all, known := p.callEnds[ids]; known {
+	if all, known := p.callEnds[ids]; known && !p.callHasEnded() {
 		return all, true
 	}
 
 	all, byID := []*callEnd{{id: ids, at: p.now}}, map[identity.Pattern]*callEnd{}
-	if p.cachedShifts >= maxCachedShifts {
-		return all, false // the workloads that keep their IDs need no search
-	}
 	for s := range p.presenting.Overlapping(idindex.OfPattern(ids)) {
+		if p.givesUp() {
+			break
+		}
 		for _, named := range p.presentedIn(s, ids) {
 			id := named.idOf(named.after[0])
 			switch end := byID[id]; {
@@ -334,6 +344,9 @@ func (p *plan) presentedBy(ids identity.Pattern) (_ []*callEnd, complete bool) {
 				}
 			}
 		}
+	}
+	if p.givesUp() {
+		return all[:1], false // the workloads that keep their IDs need no search
 	}
 
 	for _, end := range all {
@@ -355,6 +368,9 @@ func (p *plan) presentsSince(end *callEnd, ids identity.Pattern) time.Time {
 	}
 
 	for _, s := range end.shifts {
+		if p.callHasEnded() {
+			return end.at // a search that stops counts as having found one
+		}
 		for _, named := range p.within(s, s.after[0], ids) {
 			if endsBefore(named.at, first) && named.presentsOther() && named.has(named.after[:1], s.after[0]) &&
 				named.has(named.before[:1], s.before[0]) {

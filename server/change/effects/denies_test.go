@@ -1,6 +1,7 @@
 package effects
 
 import (
+	"context"
 	"fmt"
 	"strings"
 	"testing"
@@ -183,5 +184,35 @@ func TestSearchAtBothEndsOfACallIsLinear(t *testing.T) {
 	}
 	if few, many := searches(10), searches(40); few == 0 || many > 4*few {
 		t.Errorf("10 entries at each end take %d searches and 40 take %d, want at most four times as many", few, many)
+	}
+}
+
+func TestSearchOfCallEndsStopsWhenTheCallerHasGone(t *testing.T) {
+	w := newWorld(t, store.Level, records(withDefault+"entry e t/{k8s:sa} k8s:ns:a")...)
+	searches := 0
+	v := view.New(matchCountingState{w.state, &searches}, w.view(w.change("-entry e")).Changes...)
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+
+	fresh, begun := w.planFor(ctx, v, true), w.planFor(ctx, v, true)
+	ends, complete := begun.presentedBy(pattern("t/a"))
+	if !complete || len(ends) != 2 || !begun.presentsSince(ends[1], pattern("other")).IsZero() {
+		t.Fatalf("during the call, ends = %v (complete: %t), want two, and none with another ID", ends, complete)
+	}
+
+	cancel()
+	searches = 0
+	for _, p := range []*plan{fresh, begun} {
+		for _, name := range []string{"t/a", "t/b", "unchanged"} {
+			if _, complete := p.presentedBy(pattern(name)); complete {
+				t.Errorf("after the call, the answer for %s counts as complete", name)
+			}
+		}
+	}
+	if begun.presentsSince(ends[1], pattern("ns/*")).IsZero() {
+		t.Error("after the call, a search that was not made found no workload")
+	}
+	if searches > 0 {
+		t.Errorf("after the call, the store was searched %d times", searches)
 	}
 }
