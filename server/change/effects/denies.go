@@ -295,16 +295,22 @@ func (p *plan) presentedIn(s shift, ids identity.Pattern) []shift {
 	})
 }
 
-// maxCachedShifts bounds the memory of presentedBy's results, in which a shift takes about a kilobyte. An entry with a
-// template can have a shift for the pattern of every deny.
-const maxCachedShifts = 50_000
+// These limits bound the memory of presentedBy, in which a shift takes about a kilobyte.
+const (
+	// An update usually has two shifts, but a changed entry can have one for each entry that shares its workloads.
+	maxIndexedShifts = 250_000
+	// An entry with a template can have a shift for the pattern of every deny.
+	maxCachedShifts = 50_000
+)
 
 // callHasEnded reports whether the caller has gone. The search at the other end of a deny covers all changes while one
 // is judged, so it must notice that itself. Otherwise a large file would keep later calls waiting for their turn.
 func (p *plan) callHasEnded() bool { return p.call().Err() != nil }
 
 // givesUp reports whether presentedBy must stop. It stays true, so no answer from a partial index counts as complete.
-func (p *plan) givesUp() bool { return p.cachedShifts >= maxCachedShifts || p.callHasEnded() }
+func (p *plan) givesUp() bool {
+	return p.indexedShifts >= maxIndexedShifts || p.cachedShifts >= maxCachedShifts || p.callHasEnded()
+}
 
 // presentedBy returns what the workloads that have presented an ID of the pattern present after all the view's changes.
 // It searches once for each pattern, because each changed entry at the other end of a deny asks.
@@ -316,6 +322,7 @@ func (p *plan) presentedBy(ids identity.Pattern) (_ []*callEnd, complete bool) {
 				break
 			}
 			shifts, _ := p.shiftsOf(c) // each change is refused by itself if it has too many
+			p.indexedShifts += len(shifts)
 			for j, s := range shifts {
 				p.presenting.Add(idindex.OfTemplate(s.before[0].SPIFFEID, s.sel), fmt.Sprint(i, j), s)
 			}

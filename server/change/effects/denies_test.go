@@ -137,6 +137,23 @@ func TestCacheOfCallEndsIsBounded(t *testing.T) {
 	}
 }
 
+func TestIndexOfShiftsIsBounded(t *testing.T) {
+	w := newWorld(t, store.Level, records(withDefault+"entry e web k8s:ns:a; entry f web k8s:ns:b")...)
+	for _, row := range []struct {
+		room, indexed int
+		complete      bool
+	}{{3, 2, true}, {1, 1, false}} {
+		p := w.planFor(t.Context(), w.view(w.change("-entry e"), w.change("-entry f")), true)
+		start := maxIndexedShifts - row.room
+		p.indexedShifts = start
+
+		_, complete := p.presentedBy(pattern("web"))
+		if indexed := p.indexedShifts - start; indexed != row.indexed || complete != row.complete {
+			t.Errorf("the index took %d shifts (complete: %t), want %+v", indexed, complete, row)
+		}
+	}
+}
+
 // Accepting the refusal lifts the denies, so it must name those that need no further search.
 func TestRefusalAtTheLimitOfCallEndsNamesKnownDenies(t *testing.T) {
 	const stored = "entry e web k8s:ns:a; entry f api k8s:ns:a; rule one deny web db;"

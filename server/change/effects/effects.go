@@ -154,6 +154,7 @@ type plan struct {
 	shared          *sharedEntries                      // of findSharedEntries
 	entries         *entryIndex                         // of indexEntries
 	presenting      *idindex.Index[shift]               // of presentedBy
+	indexedShifts   int                                 // in presenting
 	callEnds        map[identity.Pattern][]*callEnd     // of presentedBy
 	cachedShifts    int                                 // in callEnds
 	denyingRules    *overlap.Index[*identity.Intention] // of denyRules
