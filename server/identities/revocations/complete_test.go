@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/server/calls/peers"
 )
 
-// siblingState has the revocation of web, and takes one more.
+// siblingState has one revocation, and takes one more.
 type siblingState struct {
 	slowState
 	first     *revocation.Record
@@ -33,7 +33,7 @@ func (s *siblingState) Revocation(key string) (*revocation.Record, bool) {
 	if r := s.second.Load(); r != nil && r.Key() == key {
 		return r, true
 	}
-	return s.first, key == web
+	return s.first, key == s.first.Key()
 }
 
 func (s *siblingState) Revoke(ctx context.Context, r revocation.Record) (revocation.Record, error) {
@@ -107,7 +107,7 @@ func TestCompleteSaysInTimeWhatIsLeft(t *testing.T) {
 					cancel()
 				}
 				out := &adminv1.Revocation{Name: web}
-				s.complete(ctx, out)
+				s.complete(ctx, out, nil)
 
 				if rest := timeout - time.Since(now); rest < timeout/10 || out.Report == nil {
 					t.Fatalf("%v is left and report = %v, want at least %v and a report", rest, out.Report, timeout/10)
@@ -122,6 +122,77 @@ func TestCompleteSaysInTimeWhatIsLeft(t *testing.T) {
 				}
 				if got := out.Report.ReadableSecrets; slices.Equal(got, state.names) != c.largeLog {
 					t.Errorf("readable secrets = %q, want all of them only if a search timed out", got)
+				}
+			})
+		})
+	}
+}
+
+// A merge of the members' logs waits for the slowest member, so a search that times out may find nothing at all.
+func TestSiblingOfASerialNumberBesideIncompleteLogs(t *testing.T) {
+	const leaked, sibling, missed = "4f1c9a60d2e87b35", "4f1c9a60d2e87b36", "a revoked key may still work"
+	for name, c := range map[string]struct {
+		searchTime, retention time.Duration
+		wantMissing           bool
+	}{
+		"a slow member":                      {searchTime: 5 * time.Second},
+		"older records were removed":         {retention: 3 * day},
+		"records since its issue are absent": {retention: time.Second, wantMissing: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				now := time.Now()
+				event := func(id, serial string) audit.Event {
+					return audit.Event{
+						Time: now.Add(-time.Minute), NotAfter: now.Add(time.Hour), Action: audit.IssueX509,
+						Subjects: []string{id}, Serial: serial, Workload: []string{"k8s:pod-uid:1"}, Revision: 4,
+					}
+				}
+				logs := logsWith([]audit.Event{event(web, leaked), event(jobs, sibling)})
+				answer := logs.Query
+				logs.Query = func(q *adminv1.AuditQuery, out grpc.ServerStreamingServer[adminv1.ClusterRecords]) error {
+					select {
+					case <-time.After(c.searchTime):
+					case <-out.Context().Done():
+						return out.Context().Err()
+					}
+					if c.retention > 0 && now.Sub(q.Since.AsTime()) > c.retention {
+						gap := &adminv1.ClusterRecords{Warnings: []string{"member m2: its old records were removed"}}
+						if err := out.Send(gap); err != nil {
+							return err
+						}
+					}
+					return answer(q, out)
+				}
+
+				serial, err := revocation.ParseSerial(leaked)
+				if err != nil {
+					t.Fatal(err)
+				}
+				state := &siblingState{first: &revocation.Record{Serial: serial, Revision: 5, CreatedAt: now}}
+				state.policies = secret.NewPolicies()
+				s := New(Config{
+					Self: peers.Self{Now: time.Now}, State: state, Logs: logs, Holders: &rollout.List{Entries: state},
+					Enforcers: func(context.Context, uint64) livesvids.Enforcers { return livesvids.Enforcers{} },
+				})
+
+				ctx, cancel := context.WithTimeout(t.Context(), 15*time.Second)
+				defer cancel()
+				issued, err := s.findHolder(ctx, state.first, false)
+				if err != nil {
+					t.Fatal(err)
+				}
+				out := &adminv1.Revocation{Name: leaked}
+				s.complete(ctx, out, issued)
+				if _, revoked := state.Revocation(sibling); !revoked {
+					t.Errorf("the sibling is not revoked, and the warnings are %q", out.Warnings)
+				}
+
+				_, shown := s.report(t.Context(), state.first, nil, listSiblings)
+				for _, warnings := range [][]string{out.Warnings, shown} {
+					if said := strings.Join(warnings, "\n"); strings.Contains(said, missed) != c.wantMissing {
+						t.Errorf("warnings = %q, want an incomplete search for siblings: %t", said, c.wantMissing)
+					}
 				}
 			})
 		})

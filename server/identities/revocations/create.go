@@ -35,8 +35,9 @@ func (s *Service) CreateRevocation(ctx context.Context,
 	req *adminv1.CreateRevocationRequest) (*adminv1.Revocation, error) {
 	ctx = skipmembers.Begin(ctx, skipmembers.SecondTime) // a search before the write is tried briefly first
 	next, err := s.parse(ctx, req)
+	var issued *audit.Record
 	if err == nil && req.Serial != "" {
-		err = s.findHolder(ctx, &next, req.Force)
+		issued, err = s.findHolder(ctx, &next, req.Force)
 	}
 	if err != nil {
 		return nil, err
@@ -50,14 +51,14 @@ func (s *Service) CreateRevocation(ctx context.Context,
 	}
 	out, err := s.commit(ctx, req, next, nil)
 	if err == nil && mayHaveSiblings(&next) {
-		s.complete(ctx, out)
+		s.complete(ctx, out, issued)
 	}
 	return out, err
 }
 
 // complete revokes the siblings of a revocation that is in force, and adds the report, which shares their search. It
 // goes on if the caller hangs up, but keeps the call's deadline, so that a caller who waits learns what is left.
-func (s *Service) complete(ctx context.Context, out *adminv1.Revocation) {
+func (s *Service) complete(ctx context.Context, out *adminv1.Revocation, issued *audit.Record) {
 	deadline, limited := ctx.Deadline()
 	ctx = context.WithoutCancel(ctx)
 	if limited {
@@ -67,7 +68,7 @@ func (s *Service) complete(ctx context.Context, out *adminv1.Revocation) {
 	}
 
 	if r, ok := s.cfg.State.Revocation(out.Name); ok {
-		report, warnings := s.report(ctx, r.Subject(), revokeSiblings)
+		report, warnings := s.report(ctx, r.Subject(), issued, revokeSiblings)
 		out.Report, out.Warnings = report, append(out.Warnings, warnings...)
 	}
 }
@@ -171,8 +172,9 @@ func (s *Service) hasOtherIssuers() bool {
 		slices.ContainsFunc(s.cfg.State.Foreign(), func(f identity.Foreign) bool { return len(f.JWT) > 0 })
 }
 
-// findHolder adds whose a certificate is, because the role that its revocation needs depends on that.
-func (s *Service) findHolder(ctx context.Context, r *revocation.Record, force bool) error {
+// findHolder adds whose a certificate is, because the role that its revocation needs depends on that. It returns
+// the certificate's audit record, which only a forced revocation may lack.
+func (s *Service) findHolder(ctx context.Context, r *revocation.Record, force bool) (*audit.Record, error) {
 	// A silent member is awaited only if no other has issued the certificate, and the revocation depends on that.
 	attempts := []context.Context{skipmembers.Alone(ctx), skipmembers.Begin(ctx, skipmembers.BriefTime)}
 	if !force || effects.JudgedAsAWhole(ctx) {
@@ -193,16 +195,16 @@ func (s *Service) findHolder(ctx context.Context, r *revocation.Record, force bo
 		if strings.Contains(workloadKey(issued), acmeAccount) {
 			r.ExpiresAt = r.ExpiresAt.Add(revocation.StolenACMEKeyTime)
 		}
-		return nil
+		return issued, nil
 	case force:
 		r.ExpiresAt = r.CreatedAt.Add(identity.MaxACMETTL + revocation.Leeway)
-		return nil
+		return nil, nil
 	default:
 		found := "no member has issued it in the last eight days"
 		if len(gaps) > 0 {
 			found = "the audit logs that could be read do not have it (" + effects.Some(gaps) + ")"
 		}
-		return fmt.Errorf("%w: serial number %s: %s. Check the number, or revoke by SPIFFE ID with --id. To "+
+		return nil, fmt.Errorf("%w: serial number %s: %s. Check the number, or revoke by SPIFFE ID with --id. To "+
 			"revoke the number anyway, add --force (needs the role security). A member's own certificate cannot be "+
 			"revoked",
 			identity.ErrNotFound, r.Serial, found)
@@ -336,7 +338,7 @@ func (s *Service) planCreation(ctx context.Context, report *effects.Report, r *r
 			r.Before.Format(time.RFC3339))
 	}
 	if txn.InTrial(ctx) { // a real revocation must not wait for this, and its report says the same
-		h := s.history(ctx, r)
+		h := s.history(ctx, r, nil)
 		report.WarnAll(warning.MatchesNobody, h.unknown(r))
 		if found, _ := s.siblings(ctx, r, h); len(found) > 0 {
 			report.Lose("%s with the same key would be revoked too",

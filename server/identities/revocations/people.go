@@ -86,7 +86,7 @@ func (s *Service) revokePerson(ctx context.Context, req *adminv1.CreateRevocatio
 		}
 	}
 	if len(search.gaps) > 0 { // a further call for the report would wait for a silent member again
-		s.complete(ctx, out)
+		s.complete(ctx, out, nil)
 	}
 	return out, nil
 }

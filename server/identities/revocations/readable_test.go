@@ -120,7 +120,7 @@ func TestReportIsReadyBeforeTheDeadline(t *testing.T) {
 
 		ctx, cancel := context.WithTimeout(t.Context(), 15*time.Second)
 		defer cancel()
-		f := s.investigate(ctx, &revocation.Record{ID: person, CreatedAt: time.Now()}, listSiblings)
+		f := s.investigate(ctx, &revocation.Record{ID: person, CreatedAt: time.Now()}, nil, listSiblings)
 		if ctx.Err() != nil {
 			t.Error("the report was ready only after the call's deadline")
 		}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/authority/rollout"
@@ -33,9 +34,9 @@ const (
 
 // report says who enforces a revocation, who must act, and which secrets to replace. It has three steps: search,
 // remove what the caller may not see, and put the rest into words (wording.go).
-func (s *Service) report(ctx context.Context, r *revocation.Record,
+func (s *Service) report(ctx context.Context, r *revocation.Record, issued *audit.Record,
 	action siblingAction) (*adminv1.RevocationReport, []string) {
-	f := s.investigate(ctx, r, action)
+	f := s.investigate(ctx, r, issued, action)
 	if set, limited := scope.From(ctx); limited {
 		f.restrictTo(set, s.cfg.State.Agent)
 	}
@@ -69,7 +70,8 @@ type findings struct {
 }
 
 // investigate searches the audit logs, and meanwhile asks the members and the other clusters.
-func (s *Service) investigate(ctx context.Context, r *revocation.Record, action siblingAction) *findings {
+func (s *Service) investigate(ctx context.Context, r *revocation.Record, issued *audit.Record,
+	action siblingAction) *findings {
 	// The last step must end before the call does, or the caller would get a timeout in place of a report with gaps.
 	// The searches end earlier still. If they time out, there must be time to revoke the siblings that they have
 	// found, and to list the readable secrets.
@@ -88,7 +90,7 @@ func (s *Service) investigate(ctx context.Context, r *revocation.Record, action 
 		asking.Go(func() { f.downstreams = s.judgeDownstreams(ctx, r) })
 		f.upstream, f.outsiders = s.judgeUpstream(r), s.cfg.Holders.OfRevocation()
 	}
-	f.history = s.history(searching, r)
+	f.history = s.history(searching, r, issued)
 	var siblingGaps []string
 	asking.Go(func() {
 		var found []sibling

@@ -148,7 +148,7 @@ func (s *Service) GetRevocation(ctx context.Context, req *adminv1.RevocationRequ
 		return nil, err
 	}
 	out := toWire(r)
-	out.Report, out.Warnings = s.report(ctx, r.Subject(), listSiblings)
+	out.Report, out.Warnings = s.report(ctx, r.Subject(), nil, listSiblings)
 	return out, nil
 }
 

@@ -46,14 +46,18 @@ type history struct {
 	gaps      []string
 }
 
-func (s *Service) history(ctx context.Context, r *revocation.Record) *history {
+// history takes the audit record of a revoked certificate as issued, if the call has found it already. A second search
+// for it could use up the time that the search for the siblings needs.
+func (s *Service) history(ctx context.Context, r *revocation.Record, issued *audit.Record) *history {
 	h := &history{served: map[string]bool{}, holders: map[string]*adminv1.RevocationReport_Holder{}}
 	if kindOf(r) == ofSerial {
-		e, gaps := s.issuanceOf(ctx, r)
-		h.gaps = gaps
-		if e != nil {
-			h.add(e)
-			h.workloads.add(e)
+		if issued == nil {
+			issued, h.gaps = s.issuanceOf(ctx, r)
+		}
+		if issued != nil {
+			h.gaps = nil // a certificate has only one record, so none is missing
+			h.add(issued)
+			h.workloads.add(issued)
 		}
 		return h
 	}
