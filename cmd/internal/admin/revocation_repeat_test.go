@@ -2,11 +2,13 @@ package admin
 
 import (
 	"context"
+	"errors"
 	"net"
 	"path/filepath"
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
@@ -56,6 +58,44 @@ func TestRevokeAgain(t *testing.T) {
 		wrong := (err == nil) != (row.want == "") || (err != nil && !strings.Contains(err.Error(), row.want))
 		if wrong || member.calls.Load() != row.calls {
 			t.Errorf("got the error %v after %d calls, want %q after %d", err, member.calls.Load(), row.want, row.calls)
+		}
+	}
+}
+
+// timedRevocations tells how much time a caller has given.
+type timedRevocations struct {
+	adminv1.UnimplementedRevocationsServer
+	given chan time.Duration
+}
+
+func (r timedRevocations) CreateRevocation(ctx context.Context,
+	_ *adminv1.CreateRevocationRequest) (*adminv1.Revocation, error) {
+	deadline, _ := ctx.Deadline()
+	r.given <- time.Until(deadline)
+	return nil, api.ToStatus(identity.ErrDenied)
+}
+
+func TestRevocationLeavesTimeForTheSearches(t *testing.T) {
+	const usual = 15 * time.Second
+	for flag, wantLonger := range map[string]bool{"--reason=stolen": true, "--timeout=15s": false} {
+		socket := filepath.Join(t.TempDir(), "s")
+		l, err := net.Listen("unix", socket)
+		if err != nil {
+			t.Fatal(err)
+		}
+		server, member := grpc.NewServer(), timedRevocations{given: make(chan time.Duration, 1)}
+		adminv1.RegisterRevocationsServer(server, member)
+		go server.Serve(l)
+		t.Cleanup(server.Stop)
+
+		cmd := revocationCommand(new(admin))
+		cmd.SilenceErrors, cmd.SilenceUsage = true, true
+		cmd.SetArgs([]string{"create", "--id", "spiffe://example.org/web", "--socket", socket, flag})
+		if err := cmd.ExecuteContext(t.Context()); !errors.Is(err, identity.ErrDenied) {
+			t.Fatalf("%s: got %v, want the member's refusal", flag, err)
+		}
+		if given := <-member.given; (given > usual) != wantLonger {
+			t.Errorf("%s: the member has %v, want more than %v: %t", flag, given, usual, wantLonger)
 		}
 	}
 }
