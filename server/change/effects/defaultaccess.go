@@ -1,7 +1,6 @@
 package effects
 
 import (
-	"fmt"
 	"slices"
 	"strings"
 
@@ -43,7 +42,7 @@ func (a *affectedRecords) String() string {
 	case a.full():
 		return Some(a.names[:maxNamed]) + " and others"
 	case len(a.names) == 0 && !a.hidden:
-		return fmt.Sprintf("possibly some of more than %d related records, which are too many to compare", maxCompared)
+		return "possibly some of the related records, which are too many to compare (apply a large file in parts)"
 	}
 
 	var parts []string
