@@ -88,7 +88,7 @@ func TestRevocationLeavesTimeForTheSearches(t *testing.T) {
 		go server.Serve(l)
 		t.Cleanup(server.Stop)
 
-		cmd := revocationCommand(new(admin))
+		cmd := revocationCommand(&admin{behaviours: map[*cobra.Command]behaviour{}})
 		cmd.SilenceErrors, cmd.SilenceUsage = true, true
 		cmd.SetArgs([]string{"create", "--id", "spiffe://example.org/web", "--socket", socket, flag})
 		if err := cmd.ExecuteContext(t.Context()); !errors.Is(err, identity.ErrDenied) {
