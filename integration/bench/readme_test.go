@@ -15,14 +15,14 @@ func TestREADMEHasThePublishedFigures(t *testing.T) {
 
 	// These are the README's rows, in order. Each pattern finds the figure in both products' measurements.
 	sources := []struct{ key, pattern string }{
-		{"x509-batch", `\((\S+ us)\)`},
+		{"x509-batch", `(\S+ sig)`},
 		{"entry-created", `p50 (\S+ m?s)`},
 		{"nodes-restart", `(\S+ s);`},
 		{"nodes-rest", `servers: .*?(\S+ MiB)`},
 		{"nodes-rest", `an agent: .*?(\S+ MiB)`},
 	}
 	_, section, _ := strings.Cut(readPage(t, "../..", "README.md"), "\n## Performance\n")
-	section, _, _ = strings.Cut(strings.ReplaceAll(section, "µs", "us"), "\n## ")
+	section, _, _ = strings.Cut(section, "\n## ")
 	lines := regexp.MustCompile(`(?m)^\| (.+) \| (.+) \| (.+) \|$`).FindAllStringSubmatch(section, -1)
 	if len(lines) != 2+len(sources) {
 		t.Fatalf("the README's table has %d lines, want its head and %d rows", len(lines), len(sources))
