@@ -130,7 +130,8 @@ func (a *admin) createRevocation(cmd *cobra.Command,
 		if !sent || !errors.Is(err, identity.ErrUnavailable) {
 			return r, err
 		}
-		if a.timeout > 0 && time.Since(began) > a.timeout/2 { // the member has already waited for an election
+		// An answer this slow comes from a member that has already waited for an election.
+		if a.timeout > 0 && time.Since(began) > min(a.timeout/2, 7*time.Second) {
 			break
 		}
 	}
