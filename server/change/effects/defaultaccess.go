@@ -42,7 +42,8 @@ func (a *affectedRecords) String() string {
 	case a.full():
 		return Some(a.names[:maxNamed]) + " and others"
 	case len(a.names) == 0 && !a.hidden:
-		return "possibly some of the related records, which are too many to compare (apply a large file in parts)"
+		return "possibly some of the related records, which are too many to compare (if your files change many IDs, " +
+			"keep all records in them and change fewer at a time)"
 	}
 
 	var parts []string
