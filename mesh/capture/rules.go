@@ -257,7 +257,6 @@ func addPortSets(c *nftables.Conn, table *nftables.Table, inbound, outbound []ui
 		name  string
 		ports []uint16
 	}{{plainInbound, inbound}, {plainOutbound, outbound}} {
-		// Without an ID, the library would take one from a counter that it does not lock.
 		set := &nftables.Set{Table: table, ID: uint32(i + 1), Name: s.name, KeyType: nftables.TypeInetService}
 		if err := c.AddSet(set, nil); err != nil {
 			return err
