@@ -61,7 +61,8 @@ func (b *bench) measureBreadth(ctx context.Context, c breadth.Config, update boo
 	}
 
 	m := b.describe(ctx)
-	text := fmt.Sprintf("%s%s\nLoad average at the end of the run (1, 5 and 15 minutes): %s. One sig took %.0f us.\n",
+	text := fmt.Sprintf("%s\n%s\nLoad average at the end of the run (1, 5 and 15 minutes): %s. "+
+		"One sig took %.0f us.\n",
 		report.Summary(), m.measuredOn(), m.load, us(m.sign))
 	return pagePart{pageFile, breadthPart, text}.write(b.root)
 }

@@ -73,10 +73,19 @@ func (r *Report) Failed() bool {
 	return slices.ContainsFunc(r.results, func(res *result) bool { return res.failed })
 }
 
-// Table shows every row in Markdown, the most expensive first.
-func (r *Report) Table() string { return r.table(func(*result, int) bool { return true }) }
+// Table shows every row in Markdown, the most expensive first, and then lists the bounds that are missed.
+func (r *Report) Table() string {
+	var misses []string
+	for _, res := range r.results {
+		if miss := r.miss(res); miss != "" {
+			misses = append(misses, fmt.Sprintf("- `%s`: %s\n", res.name, miss))
+		}
+	}
+	return fmt.Sprintf("%s\nRows that miss a bound: %d of %d\n%s", r.table(func(*result, int) bool { return true }),
+		len(misses), len(r.results), strings.Join(misses, ""))
+}
 
-// Summary is Table with only the rows that miss a bound, and the most expensive rows under each bound.
+// Summary is the table for the manual. It has the rows that miss a bound, and the most expensive rows under each bound.
 func (r *Report) Summary() string {
 	shown := map[bound]int{growthOnly: 8, oneRecord: 5, fewChanges: 5, oneDay: 4}
 	return r.table(func(res *result, rank int) bool {
@@ -87,9 +96,8 @@ func (r *Report) Summary() string {
 // table has the rows that show selects. A row's rank counts the more expensive rows under the same bound.
 func (r *Report) table(show func(res *result, rank int) bool) string {
 	var w strings.Builder
-	fmt.Fprintf(&w, "| Operation | %d entries | %d entries | The member's share | Growth | Bound that it misses |\n",
-		r.entries, 10*r.entries)
-	w.WriteString("| --- | --- | --- | --- | --- | --- |\n")
+	fmt.Fprintf(&w, "| Operation | %d entries | %d entries | The member's share | Growth |\n", r.entries, 10*r.entries)
+	w.WriteString("| --- | --- | --- | --- | --- |\n")
 
 	// What a bound limits decides the order, so that the rows which are closest to it come first.
 	limited := func(res *result) time.Duration {
@@ -98,21 +106,16 @@ func (r *Report) table(show func(res *result, rank int) bool) string {
 		}
 		return res.costs[large].total()
 	}
-	misses, ranks := 0, map[bound]int{}
+	ranks := map[bound]int{}
 	for _, res := range slices.SortedStableFunc(slices.Values(r.results), func(a, b *result) int {
 		return cmp.Compare(limited(b), limited(a))
 	}) {
-		miss := r.miss(res)
-		if miss != "" {
-			misses++
-		}
 		if show(res, ranks[res.bound]) {
-			fmt.Fprintf(&w, "| `%s` | %.2f s | %.2f s | %.2f s | %.1f | %s |\n", res.name,
+			fmt.Fprintf(&w, "| `%s` | %.2f s | %.2f s | %.2f s | %.1f |\n", res.name,
 				res.costs[usual].total().Seconds(), res.costs[large].total().Seconds(),
-				res.costs[large].member.Seconds(), r.growth(res), cmp.Or(miss, "-"))
+				res.costs[large].member.Seconds(), r.growth(res))
 		}
 		ranks[res.bound]++
 	}
-	fmt.Fprintf(&w, "\nRows within their bounds: %d of %d.\n", len(r.results)-misses, len(r.results))
 	return w.String()
 }

@@ -32,8 +32,12 @@ func TestBounds(t *testing.T) {
 		if got := r.miss(res); !strings.HasPrefix(got, c.want) || (got == "") != (c.want == "") {
 			t.Errorf("%s: the miss is %q, want %q", name, got, c.want)
 		}
-		if allWithin := strings.Contains(r.Summary(), "2 of 2"); allWithin != (c.want == "") {
-			t.Errorf("%s: the summary does not count the miss %q:\n%s", name, c.want, r.Summary())
+		want := "miss a bound: 0 of 2\n"
+		if c.want != "" {
+			want = "miss a bound: 1 of 2\n- `status`: " + c.want
+		}
+		if !strings.Contains(r.Table(), want) {
+			t.Errorf("%s: the table lacks %q:\n%s", name, want, r.Table())
 		}
 	}
 }
