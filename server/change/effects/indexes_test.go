@@ -153,6 +153,34 @@ func TestEntriesNearAreForTheSameKindOfWorkload(t *testing.T) {
 	}
 }
 
+func TestCacheOfEntriesNearIsBounded(t *testing.T) {
+	w := newWorld(t, store.Level)
+	var changes []Change
+	for _, label := range []string{"a:1", "a:2", "b:1", "b:2", "c:1", "c:2"} {
+		changes = append(changes, w.change("entry "+strings.ReplaceAll(label, ":", "")+" web k8s:pod-label:"+label))
+	}
+	p := w.planFor(t.Context(), w.view(changes...), true)
+	x := p.indexEntries()
+
+	p.entriesNear(changes[0].PutEntry)
+	p.entriesNear(changes[2].PutEntry)
+	if len(x.lacking) != 2 || x.cached != 8 {
+		t.Errorf("the cache has %d lists and %d entries, want 2 and 8", len(x.lacking), x.cached)
+	}
+
+	x.cached = maxIndexedShifts
+	var got []string
+	for _, o := range p.entriesNear(changes[4].PutEntry) {
+		got = append(got, o.ID)
+	}
+	if want := []string{"c1", "a1", "a2", "b1", "b2"}; !slices.Equal(got, want) {
+		t.Errorf("at the limit, the entries near c1 are %q, want %q", got, want)
+	}
+	if len(x.lacking) != 1 || x.cached != 4 {
+		t.Errorf("after the limit, the cache has %d lists and %d entries, want 1 and 4", len(x.lacking), x.cached)
+	}
+}
+
 // countingState counts the searches through all entries.
 type countingState struct {
 	view.State

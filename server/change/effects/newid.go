@@ -352,8 +352,10 @@ func slotOrClaim(s identity.Selector) string {
 type entryIndex struct {
 	all     []*identity.Entry
 	having  map[identity.Selector][]*identity.Entry
-	lacking map[string][]*identity.Entry     // by slot, filled on first use
-	open    map[targetSlot][]*identity.Entry // those of lacking that overlap a target, filled on first use
+	filling map[string]int // how many entries have a selector in each slot
+
+	lacking map[targetSlot][]*identity.Entry // a cache of the entries that overlap a target and leave a slot empty
+	cached  int                              // entries in lacking
 
 	givers   []*identity.Entry // of giversOf
 	byPrefix map[string][]int  // indexes of givers
@@ -370,8 +372,8 @@ func (p *plan) indexEntries() *entryIndex {
 	}
 
 	x := &entryIndex{
-		having: map[identity.Selector][]*identity.Entry{}, lacking: map[string][]*identity.Entry{},
-		open: map[targetSlot][]*identity.Entry{},
+		having: map[identity.Selector][]*identity.Entry{}, filling: map[string]int{},
+		lacking: map[targetSlot][]*identity.Entry{},
 	}
 	after, _ := p.view.Entries("", 0)
 	x.all = slices.Clone(after)
@@ -389,8 +391,13 @@ func (p *plan) indexEntries() *entryIndex {
 			kept.Selectors = withoutWithdrawn(e.Selectors)
 			e, x.all[i] = &kept, &kept
 		}
+		slots := map[string]bool{}
 		for _, s := range e.Selectors {
 			x.having[s] = append(x.having[s], e)
+			slots[slotOrClaim(s)] = true
+		}
+		for one := range slots {
+			x.filling[one]++
 		}
 	}
 	p.entries = x
@@ -400,30 +407,31 @@ func (p *plan) indexEntries() *entryIndex {
 // entriesNear returns the entries that may have a workload in common with e, and some others. Files can replace
 // thousands of entries, so it leaves out those that e's target and its most telling selector rule out.
 func (p *plan) entriesNear(e *identity.Entry) []*identity.Entry {
-	l, key := p.indexEntries(), targetSlot{target: targetOf(e)}
-	same, open := l.all, []*identity.Entry(nil)
+	x, key := p.indexEntries(), targetSlot{target: targetOf(e)}
+	same, mostRuledOut := x.all, 0
 	for _, s := range e.Selectors {
 		one := slotOrClaim(s)
-		if one == "" {
-			continue
-		}
-		lacking, known := l.lacking[one]
-		if !known {
-			lacking = slices.DeleteFunc(slices.Clone(l.all), func(o *identity.Entry) bool {
-				return slices.ContainsFunc(o.Selectors, func(x identity.Selector) bool { return slotOrClaim(x) == one })
-			})
-			l.lacking[one] = lacking
-		}
-		if len(l.having[s])+len(lacking) < len(same)+len(open) {
-			same, open, key.slot = l.having[s], lacking, one
+		if ruledOut := x.filling[one] - len(x.having[s]); one != "" && ruledOut > mostRuledOut {
+			same, mostRuledOut, key.slot = x.having[s], ruledOut, one
 		}
 	}
 
-	if _, known := l.open[key]; !known {
-		apart := func(o *identity.Entry) bool { return !key.target.overlaps(targetOf(o)) }
-		l.open[key] = slices.DeleteFunc(slices.Clone(open), apart)
+	lacking, known := x.lacking[key]
+	if !known && key.slot != "" {
+		inSlot := func(s identity.Selector) bool { return slotOrClaim(s) == key.slot }
+		for _, o := range x.all {
+			if key.target.overlaps(targetOf(o)) && !slices.ContainsFunc(o.Selectors, inSlot) {
+				lacking = append(lacking, o)
+			}
+		}
+		if x.cached >= maxIndexedShifts { // every key of a label is a slot, so there can be a long list for each entry
+			clear(x.lacking)
+			x.cached = 0
+		}
+		x.lacking[key] = lacking
+		x.cached += len(lacking)
 	}
-	return slices.Concat(same, l.open[key])
+	return slices.Concat(same, lacking)
 }
 
 // idFor returns the narrowest pattern that has the IDs which an entry gives to workloads with the selectors.
