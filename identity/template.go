@@ -1,6 +1,7 @@
 package identity
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -91,47 +92,40 @@ func (t Template) String() string {
 // Expand fills the placeholders. A placeholder whose selector is missing or ambiguous, or whose value is not
 // one path segment ([a-zA-Z0-9.-_], SPIFFE-ID section 2.2), is an error.
 func (t Template) Expand(sel []Selector) (string, error) {
-	var b strings.Builder
-	for _, p := range t.parts {
-		if p.name == "" {
-			b.WriteString(p.literal)
-			continue
-		}
-		value, n := p.valueIn(sel)
-		if n != 1 {
-			return "", fmt.Errorf("%w: cannot fill in template %q, because the workload has %d values for {%s} "+
-				"instead of exactly one",
-				ErrInvalid, t, n, p.name)
-		}
-		if err := spiffeid.ValidatePathSegment(value); err != nil {
-			return "", fmt.Errorf("%w: cannot fill in template %q, because {%s} is %q, which is not valid in a "+
-				"SPIFFE ID: %v",
-				ErrInvalid, t, p.name, value, err)
-		}
-		b.WriteString(value)
+	text, unfilled := t.Fill(sel, "")
+	if unfilled == "" {
+		return text, nil
 	}
-	return b.String(), nil
+
+	value, n := valueIn(sel, unfilled)
+	if n != 1 {
+		return "", fmt.Errorf("%w: cannot fill in template %q, because the workload has %d values for {%s} "+
+			"instead of exactly one", ErrInvalid, t, n, unfilled)
+	}
+	return "", fmt.Errorf("%w: cannot fill in template %q, because {%s} is %q, which is not valid in a SPIFFE ID: %v",
+		ErrInvalid, t, unfilled, value, spiffeid.ValidatePathSegment(value))
 }
 
-// Fill is Expand for selectors that may be only some of a workload's. Where Expand would fail, it writes unknown.
-func (t Template) Fill(sel []Selector, unknown string) string {
+// Fill is Expand for selectors that may be only some of a workload's. Where Expand would fail, it writes unknown, and
+// it returns the name of the first such placeholder.
+func (t Template) Fill(sel []Selector, unknown string) (text, unfilled string) {
 	texts := make([]string, 0, 8)
 	for _, p := range t.parts {
 		if p.name == "" {
 			texts = append(texts, p.literal)
-		} else if value, n := p.valueIn(sel); n == 1 && spiffeid.ValidatePathSegment(value) == nil {
+		} else if value, n := valueIn(sel, p.name); n == 1 && spiffeid.ValidatePathSegment(value) == nil {
 			texts = append(texts, value)
 		} else {
-			texts = append(texts, unknown)
+			texts, unfilled = append(texts, unknown), cmp.Or(unfilled, p.name)
 		}
 	}
-	return strings.Join(texts, "")
+	return strings.Join(texts, ""), unfilled
 }
 
 // valueIn returns a placeholder's last value among the selectors, and how many values they have for it.
-func (p part) valueIn(sel []Selector) (value string, n int) {
+func valueIn(sel []Selector, placeholder string) (value string, n int) {
 	for _, s := range sel {
-		if name, v := s.placeholder(); name == p.name {
+		if name, v := s.placeholder(); name == placeholder {
 			value, n = v, n+1
 		}
 	}

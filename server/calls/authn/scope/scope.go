@@ -161,7 +161,8 @@ func fill(template string, sel []identity.Selector) (filled string, ok bool) {
 	if err != nil || strings.Contains(template, unknown) {
 		return "", false
 	}
-	return t.Fill(sel, unknown), true
+	filled, _ = t.Fill(sel, unknown)
+	return filled, true
 }
 
 // unknown stands for any text without a slash. No ID, name or pattern has it, so a prefix or suffix that fits a filled
