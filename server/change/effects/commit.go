@@ -1,6 +1,7 @@
 package effects
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -88,7 +89,7 @@ func (p *Planner) Commit(ctx context.Context, v *view.View, report *Report, writ
 		if err := write(txn.Trial(ctx)); errors.Is(err, identity.ErrExists) {
 			return err
 		}
-		return refusal
+		return cmp.Or(ctx.Err(), refusal) // a search that was cut short counts as having found a side effect
 	}
 	if blocking := report.Blocking(); strict && len(blocking) > 0 {
 		send(ctx, report)

@@ -2,10 +2,12 @@ package effects
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/change/view"
@@ -231,5 +233,23 @@ func TestSearchOfCallEndsStopsWhenTheCallerHasGone(t *testing.T) {
 	}
 	if searches > 0 {
 		t.Errorf("after the call, the store was searched %d times", searches)
+	}
+}
+
+func TestCancelledCommitReportsTheCancellation(t *testing.T) {
+	const stored = "entry e web k8s:ns:a; entry f api k8s:ns:a; rule one deny web db;"
+	for allow, wantLive := range map[string]error{"": nil, "rule r allow api db": errcode.ErrSideEffect} {
+		w := newWorld(t, store.Level, records(stored+allow)...)
+		v := w.view(w.change("-entry e"))
+		ctx, cancel := context.WithCancel(t.Context())
+		if written, err := w.commit(ctx, v); written != (wantLive == nil) || !errors.Is(err, wantLive) {
+			t.Errorf("%q: during the call, written = %t and error = %v, want %v", allow, written, err, wantLive)
+		}
+
+		cancel()
+		written, err := w.commit(ctx, v)
+		if written || !errors.Is(err, context.Canceled) || errors.Is(err, errcode.ErrSideEffect) {
+			t.Errorf("%q: after the call, written = %t and error = %v, want only the cancellation", allow, written, err)
+		}
 	}
 }
