@@ -243,8 +243,8 @@ func readFiles(cmd *cobra.Command, paths []string, allowEmpty bool) (*manifest.I
 func (a *admin) sendManifests(cmd *cobra.Command, records []manifest.Record, o *adminv1.ApplyOptions,
 	dry bool) (answer *adminv1.ApplyResponse, err error) {
 	timeout := a.timeout
-	if o.Prune && o.AllowMassDelete && !cmd.Flags().Changed("timeout") {
-		timeout = massDeleteTime
+	if o.Prune && o.AllowMassDelete {
+		timeout = a.timeoutOr(cmd, massDeleteTime)
 	}
 	if timeout > 0 {
 		timeout += time.Duration(len(records)) * recordTime

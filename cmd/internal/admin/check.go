@@ -54,9 +54,7 @@ installed, the command never falls back to "countersign dev", so it fails while 
   countersign check -c /etc/countersign/server.yaml -o json
   countersign check --member ca-1.example.org:8443 --ignore kek,backups`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if !cmd.Flag("timeout").Changed {
-				a.timeout = time.Minute // the check waits for members that are down, and for agents
-			}
+			a.timeout = a.timeoutOr(cmd, time.Minute) // the check waits for members that are down, and for agents
 			a.target.MemberFile = cmp.Or(file, config.DefaultServerFile)
 
 			mode := check.MachineOnly

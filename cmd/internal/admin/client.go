@@ -35,10 +35,19 @@ func (a *admin) flags(cmd *cobra.Command) {
 			", or that of countersign dev); with --member, the Workload API socket that gives you your SVID (default "+
 			"$SPIFFE_ENDPOINT_SOCKET, "+config.DefaultAgentSocket+")")
 	a.remoteFlags(cmd)
-	cmd.PersistentFlags().DurationVar(&a.timeout, "timeout", 15*time.Second, "timeout for each request")
+	cmd.PersistentFlags().DurationVar(&a.timeout, "timeout", 15*time.Second,
+		"timeout for each request; a few commands have a longer default, which docs/reference/commands.md lists")
 	cmd.PersistentFlags().BoolVar(&a.stale, "stale", false,
 		"read this member's local state without asking the leader; it may be out of date")
 	a.out.Flag(cmd)
+}
+
+// timeoutOr returns --timeout if it was given, and otherwise the default of a request that takes longer than most.
+func (a *admin) timeoutOr(cmd *cobra.Command, longer time.Duration) time.Duration {
+	if cmd.Flags().Changed("timeout") {
+		return a.timeout
+	}
+	return longer
 }
 
 // call connects and runs f within the timeout. It converts the member's errors to sentinel errors.

@@ -82,9 +82,7 @@ func (a *admin) debugMember(cmd *cobra.Command, d *cli.Debug, add cli.AddPart) e
 	}); err != nil {
 		return err
 	}
-	if !cmd.Flag("timeout").Changed {
-		a.timeout = time.Minute // as for countersign check
-	}
+	a.timeout = a.timeoutOr(cmd, time.Minute) // as for countersign check
 	return ask(diagnostics.FindingsFile, func(ctx context.Context) (any, error) {
 		r := &check.Report{Examined: []string{}, Findings: []check.Finding{}}
 		err := r.AskMember(ctx, link.Conn)

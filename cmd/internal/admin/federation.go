@@ -372,9 +372,7 @@ func federationRefresh(a *admin) *cobra.Command {
 		Long:    "Fetch a partner's bundle now. If that fails, show the error and keep the last good bundle.",
 		Example: "  countersign federation refresh partner.org", ValidArgsFunction: a.completeFederations,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if !cmd.Flags().Changed("timeout") {
-				a.timeout = time.Minute // the partner may be slow
-			}
+			a.timeout = a.timeoutOr(cmd, time.Minute) // the partner may be slow
 			return a.callFederation(cmd, func(ctx context.Context, c adminv1.FederationClient) error {
 				res, err := c.RefreshFederation(ctx, &adminv1.NameRequest{Name: args[0]})
 				if err != nil {

@@ -113,8 +113,8 @@ countersign check lists such copies.`,
 // sealProgress prints a change's steps as they come: lines, or one JSON or YAML document for each.
 func sealProgress(cmd *cobra.Command, a *admin,
 	start func(context.Context, adminv1.AdminClient) (grpc.ServerStreamingClient[adminv1.SealProgress], error)) error {
-	if f := cmd.Flag("timeout"); f != nil && !f.Changed && !isDryRun(cmd) {
-		a.timeout = 5 * time.Minute // a member may have to come back first
+	if !isDryRun(cmd) {
+		a.timeout = a.timeoutOr(cmd, 5*time.Minute) // a member may have to come back first
 	}
 	return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
 		stream, err := start(ctx, c)

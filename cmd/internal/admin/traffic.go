@@ -48,13 +48,9 @@ type seenTraffic struct {
 
 func (a *admin) fetchTraffic(ctx context.Context, cmd *cobra.Command, conn *grpc.ClientConn,
 	f trafficFlags) (seenTraffic, error) {
-	limit := a.oneCall
-	if !cmd.Flags().Changed("timeout") {
-		limit = func(ctx context.Context) (context.Context, context.CancelFunc) {
-			return context.WithTimeout(ctx, trafficTimeout)
-		}
-	}
-	ctx, cancel := limit(ctx)
+	patient := *a
+	patient.timeout = a.timeoutOr(cmd, trafficTimeout)
+	ctx, cancel := patient.oneCall(ctx)
 	defer cancel()
 	seen := seenTraffic{Traffic: []identity.Traffic{}}
 	stream, err := adminv1.NewIntentionsClient(conn).ListTraffic(ctx,
