@@ -190,7 +190,7 @@ func TestFrozenMemberIsNotLive(t *testing.T) {
 		thawed := make(chan any)
 		r.member.set("Check", thawed)
 		r.member.set("WatchChanges", thawed)
-		time.Sleep(probeEvery + probeTime)
+		time.Sleep(10 * time.Second) // not the constants, so that raising them fails this test
 		tab.expect(`"live":false`, "did not answer in time")
 
 		close(thawed)
