@@ -151,7 +151,7 @@ func (a *admin) rotate(cmd *cobra.Command, req *adminv1.RotateRequest, watch boo
 		if req.Compromised != "" {
 			printReason(cmd.ErrOrStderr(), res)
 		}
-		printHolders(cmd.ErrOrStderr(), res)
+		printTasks(cmd.ErrOrStderr(), res)
 		return a.watchRotation(cmd, req.Kind, true)
 	}
 	a.confirm("%s. It continues automatically. To follow it, run: `countersign bundle status --kind %s --watch`",

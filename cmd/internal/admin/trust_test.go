@@ -39,7 +39,7 @@ func TestRotationLines(t *testing.T) {
 				Phase: "activate", NotBefore: in(time.Hour), Gate: &adminv1.Gate{Open: true, Ready: 1, Total: 1},
 			},
 			"Step 2 of 3: waiting for the scheduled time to activate the new authority\n" +
-				"  Earliest activation: 2030-01-01T13:00:00Z (within 1 hour)\n  Conditions met: 1 of 1",
+				"  Earliest activation: 2030-01-01T13:00:00Z (within 1 hour)",
 		},
 		{
 			&adminv1.Rotation{Phase: "prepare", Problem: "no leader"},
@@ -53,7 +53,7 @@ func TestRotationLines(t *testing.T) {
 			},
 		}}, `Step 3 of 3: waiting for SVIDs from the old authority to be replaced or expire
   Deadline: 2030-01-01T13:00:00Z (within 1 hour)
-  Conditions met: 1 of 3 (1 old SVID left)
+  Old SVIDs left: 1
   Waiting for: m2: it lasts
     Wait ends by: 2030-01-01T12:42:00Z (within 42 minutes)
   Waiting for: m3: it outlasts the deadline
@@ -61,7 +61,6 @@ func TestRotationLines(t *testing.T) {
 		{&adminv1.Rotation{Phase: "activate", Gate: many, Deadline: in(-time.Hour)},
 			`Step 2 of 3: waiting until everyone trusts the new authority
   Deadline: 2030-01-01T11:00:00Z (passed)
-  Conditions met: 3 of 10
   Waiting for: node-0: it is away
   Waiting for: node-1: it is away
   Waiting for: node-2: it is away
@@ -245,7 +244,7 @@ func TestRotationProgress(t *testing.T) {
 	p.end()
 	if got, want := out.String(),
 		"Step 2 of 3: waiting until everyone trusts the new authority\n"+
-			"  Conditions met: 3 of 4\n  Waiting for: node-0: it is away\n"+
+			"  Waiting for: node-0: it is away\n"+
 			"asking again\nDone: the old authority is no longer trusted\n"; got != want {
 		t.Errorf("%q, want %q", got, want)
 	}
@@ -254,8 +253,28 @@ func TestRotationProgress(t *testing.T) {
 	p = &rotationProgress{w: &out, bar: true}
 	p.show(r)
 	p.show(r)
-	if got := out.String(); strings.Count(got, "\x1b[6A\x1b[J") != 1 || strings.Count(got, "node-0") != 2 {
+	if got := out.String(); strings.Count(got, "\x1b[5A\x1b[J") != 1 || strings.Count(got, "node-0") != 2 {
 		t.Errorf("%q", got)
+	}
+}
+
+func TestWatchOpensOnlyWithTasks(t *testing.T) {
+	r := &adminv1.Rotation{Taint: true, Holders: []*adminv1.TrustHolder{
+		{Kind: "agent", Group: true, Agents: 2, State: "not yet", Why: "connected"},
+		{Kind: "agent", Name: "db-1", Agents: 1, State: "not yet", Why: "not connected", Todo: "reconnect the agent"},
+		{Kind: "partner", Name: "b.test", State: "cannot know"},
+	}}
+	const task = "Not updated yet: agent db-1: not connected\n  To do: Reconnect the agent\n" +
+		"Unconfirmed: federated trust domain b.test\n"
+
+	var start, end bytes.Buffer
+	printTasks(&start, r)
+	if start.String() != task {
+		t.Errorf("the watch opens with %q, want %q", &start, task)
+	}
+	printHolders(&end, r)
+	if want := "Agents up to date: 0 of 3\nNot updated yet: 2 agents: connected\n" + task; end.String() != want {
+		t.Errorf("the watch ends with %q, want %q", &end, want)
 	}
 }
 
@@ -283,7 +302,7 @@ func TestRotationTable(t *testing.T) {
 	for _, want := range []string{
 		"Phase:=activate\nStep 2 of 3:=waiting until everyone trusts the new authority", "Z (1 minute ago)",
 		"New authority:=bb", "Old authority:=aa", "Started by:=root", "Earliest activation:=", "Deadline:=",
-		"Not waiting for:=m2 m3", "Problem:=no leader", "Conditions met:=3 of 4 (9 old SVIDs left)",
+		"Not waiting for:=m2 m3", "Problem:=no leader", "Conditions met:=3 of 4\nOld SVIDs left:=9",
 		"Waiting for:=node-0: it is away", "Waiting for:=2 more",
 		"Agents up to date:=2 of 4\nNot updated yet:=1 agent\nUnconfirmed:=agent db-1",
 		"To do:=Use the pin from:\n =  countersign bundle show",

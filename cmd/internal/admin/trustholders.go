@@ -42,21 +42,26 @@ func holderRows(all []*adminv1.TrustHolder) (rows [][]string) {
 		agents += h.Agents
 		if h.Agents > 0 && h.State == holderUpdated {
 			updated += h.Agents
-			continue
-		}
-		who := holderName(h)
-		if h.Why != "" {
-			who += ": " + h.Why
-		}
-		rows = append(rows, adviceRows(cmp.Or(holderStates[h.State], h.State)+":", who)...)
-		if h.Todo != "" {
-			rows = append(rows, adviceRows("  To do:", startSentence(h.Todo))...)
+		} else {
+			rows = append(rows, describeHolder(h)...)
 		}
 	}
 	if agents == 0 {
 		return rows
 	}
 	return append([][]string{{"Agents up to date:", fmt.Sprintf("%d of %d", updated, agents)}}, rows...)
+}
+
+func describeHolder(h *adminv1.TrustHolder) [][]string {
+	who := holderName(h)
+	if h.Why != "" {
+		who += ": " + h.Why
+	}
+	rows := adviceRows(cmp.Or(holderStates[h.State], h.State)+":", who)
+	if h.Todo != "" {
+		rows = append(rows, adviceRows("  To do:", startSentence(h.Todo))...)
+	}
+	return rows
 }
 
 // adviceRows returns the rows for a message, in which each suggested command has its own row.
@@ -68,16 +73,31 @@ func adviceRows(label, message string) (rows [][]string) {
 	return rows
 }
 
-// printHolders prints the holders before and after the progress of a rotation. Without a taint, it prints only the CA
-// pins that stop working, and a prepared authority that is discarded.
-func printHolders(w io.Writer, r *adminv1.Rotation) {
-	var shown []*adminv1.TrustHolder
+// watchedHolders returns the holders that a watch reports. Without a taint, those are only the CA pins that stop
+// working, and a prepared authority that is discarded.
+func watchedHolders(r *adminv1.Rotation) (shown []*adminv1.TrustHolder) {
 	for _, h := range r.GetHolders() {
 		if r.Taint || h.Kind == "agents with the pin" || h.Kind == "clients with a copy of the prepared authority" {
 			shown = append(shown, h)
 		}
 	}
-	for _, row := range holderRows(shown) {
+	return shown
+}
+
+// printTasks opens a watch with the holders that need the admin, or for which the cluster cannot tell.
+func printTasks(w io.Writer, r *adminv1.Rotation) {
+	for _, h := range watchedHolders(r) {
+		if h.Todo != "" || h.State == "cannot know" {
+			printRows(w, describeHolder(h))
+		}
+	}
+}
+
+// printHolders ends a watch.
+func printHolders(w io.Writer, r *adminv1.Rotation) { printRows(w, holderRows(watchedHolders(r))) }
+
+func printRows(w io.Writer, rows [][]string) {
+	for _, row := range rows {
 		cli.Linef(w, "%s", strings.Join(row, " "))
 	}
 }

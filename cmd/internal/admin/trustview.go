@@ -179,12 +179,16 @@ func gateRows(g *adminv1.Gate, deadline *timestamppb.Timestamp, now time.Time) [
 	if g == nil {
 		return nil
 	}
-	ready := fmt.Sprintf("%d of %d", g.Ready, g.Total)
-	if g.Svids > 0 {
-		ready += " (" + prose.Count(g.Svids, "old SVID", "old SVIDs") + " left)"
+	met := []string{"Conditions met:", fmt.Sprintf("%d of %d", g.Ready, g.Total)}
+	return append([][]string{met}, waitRows(g, deadline, now)...)
+}
+
+// waitRows is all that a watch shows of a gate, because the number of conditions shrinks as the waits end.
+func waitRows(g *adminv1.Gate, deadline *timestamppb.Timestamp, now time.Time) (rows [][]string) {
+	if g.GetSvids() > 0 {
+		rows = append(rows, []string{"Old SVIDs left:", fmt.Sprint(g.Svids)})
 	}
-	rows := [][]string{{"Conditions met:", ready}}
-	for _, w := range g.Waiting {
+	for _, w := range g.GetWaiting() {
 		switch {
 		case w.AgentName != "":
 			rows = append(rows, []string{"Waiting for:", "agent " + w.AgentName + ": " + w.Because})
@@ -197,7 +201,7 @@ func gateRows(g *adminv1.Gate, deadline *timestamppb.Timestamp, now time.Time) [
 			rows = append(rows, []string{"  Wait ends by:", describeLimit(w.Until, now)})
 		}
 	}
-	if g.More > 0 {
+	if g.GetMore() > 0 {
 		rows = append(rows, []string{"Waiting for:", fmt.Sprintf("%d more", g.More)})
 	}
 	return rows
@@ -289,7 +293,7 @@ func rotationLines(r *adminv1.Rotation, now time.Time) []string {
 	}
 	step, doing := currentStep(r)
 	lines := []string{step + ": " + oneLine(doing)}
-	for _, row := range append(limitRows(r, now), gateRows(g, r.Deadline, now)...) {
+	for _, row := range append(limitRows(r, now), waitRows(g, r.Deadline, now)...) {
 		label := strings.TrimLeft(row[0], " ") // a long name may have to move to the next line
 		indent := "  " + strings.TrimSuffix(row[0], label)
 		lines = append(lines, wrap(indent, "    ", label+" "+oneLine(row[1]))...)
