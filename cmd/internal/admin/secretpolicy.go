@@ -2,7 +2,6 @@ package admin
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -198,7 +197,7 @@ The exit code is 0 if it may, and 6 if it may not.`,
 			if err := a.out.Print(cmd.OutOrStdout(), res, lineTable(verdict+res.Reason)); err != nil || res.Allowed {
 				return err
 			}
-			return &exit.Error{Code: cli.ExitCallDenied, Err: errors.New("the access is denied")}
+			return &exit.Error{Code: cli.ExitCallDenied} // the verdict has been printed
 		},
 	})
 	cmd.PreRunE = nil // the capability list is about a prefix, which is no name

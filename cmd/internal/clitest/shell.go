@@ -88,8 +88,8 @@ func (s *shell) run(argv []string) result {
 	return result{code, stdout.String(), stderr.String()}
 }
 
-// badVerdict is the last line of a check that has found a problem, which needs no error besides.
-var badVerdict = regexp.MustCompile(`\nNeeds attention: .+\n\z`)
+// badVerdict is the last line of a check that has found a problem or a denial, which needs no error besides.
+var badVerdict = regexp.MustCompile(`(\nNeeds attention|\Adenied): .+\n\z`)
 
 // verify checks the exit code, and the rules that hold for all output.
 func (s *shell) verify(r result, code int) {
