@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"regexp"
+	"slices"
 	"strings"
 	"time"
 
@@ -107,8 +109,7 @@ func recordLine(r *audit.Record, names auditwords.Names, wide bool) string {
 		return b.String() + "  " + trafficVerdict(&t)
 	}
 	for _, d := range r.Details {
-		// The versions of a changed record repeat the other details as JSON.
-		if wide || (d.Value != "" && !auditwords.IsVersion(d.Key)) {
+		if wide || !addsNothing(&r.Event, d) {
 			fmt.Fprintf(&b, "  %s=%q", d.Key, d.Value)
 		}
 	}
@@ -122,14 +123,34 @@ func recordLine(r *audit.Record, names auditwords.Names, wide bool) string {
 		}
 	}
 	if r.Reason != "" {
-		reason := auditwords.Reason(r.Reason)
-		if !wide { // that command repeats the names in the line
-			reason, _, _ = strings.Cut(reason, ". To see why, run: ")
+		reason, omitted := r.Reason, ""
+		if m := firstSentence.FindStringSubmatch(reason); m != nil && r.Outcome == audit.Refused && !wide {
+			reason, omitted = m[1], "..."
 		}
-		fmt.Fprintf(&b, "  %q", reason)
+		fmt.Fprintf(&b, "  %q%s", auditwords.Reason(reason), omitted)
 	}
 	if r.RequestID != "" {
 		fmt.Fprintf(&b, "  [%s]", auditwords.Quote(r.RequestID))
 	}
 	return b.String()
+}
+
+// firstSentence finds the cause in a refusal, whose further sentences advise the caller. A full stop in double quotes
+// is the caller's text, which must not end the sentence and so hide the cause.
+var firstSentence = regexp.MustCompile(`^((?:"(?:[^"\\]|\\.)*"|[^"])*?)\. `)
+
+// addsNothing reports whether a detail is empty, a record's version in JSON, or an old value that has not changed.
+func addsNothing(e *audit.Event, d audit.Detail) bool {
+	if d.Key == "old_id" { // the subjects have the new ID
+		isOther := func(s string) bool { return s != d.Value && strings.HasPrefix(s, "spiffe://") }
+		return slices.Contains(e.Subjects, d.Value) && !slices.ContainsFunc(e.Subjects, isOther)
+	}
+
+	// The log stores a long value in pieces, and two values may differ although one of their pieces is equal.
+	isPiece := func(x audit.Detail) bool {
+		return x.Key == "part" || (strings.HasSuffix(x.Key, "_02") && !auditwords.IsVersion(x.Key))
+	}
+	key, isOld := strings.CutPrefix(d.Key, "old_")
+	unchanged := isOld && d.Value == e.Details.Get(key) && !slices.ContainsFunc(e.Details, isPiece)
+	return d.Value == "" || auditwords.IsVersion(d.Key) || unchanged
 }

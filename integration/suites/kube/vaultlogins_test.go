@@ -312,7 +312,8 @@ func (v *vaultLogins) checkWhatAdminsSee() {
 	}
 
 	for _, setting := range []string{"kube_audiences", "kube_account_tokens"} {
-		prints("vault_api."+setting, "audit", "query", "--action", "secret.login", "--outcome", "refused")
+		prints("vault_api."+setting, "audit", "query", "--action", "secret.login", "--outcome", "refused",
+			"-o", "wide")
 	}
 	v.expect(200, vaultLoginData, v.logIn(v.requestToken(600, nil)), "GET "+vaultLoginPath)
 	prints("k8s:sa:web", "audit", "query", "--action", "secret.read", "-o", "json")
