@@ -146,7 +146,7 @@ func (a *admin) acmeUpdate() *cobra.Command {
 An empty value, as in --ip '', removes the DNS names, the addresses or the common name.`,
 		Example: "  countersign acme account update shop --dns '*.shop.example.org' --dns shop.example.org",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: a.completeACME,
-	}, behaviour{dryRun: true, strict: true, done: "Updated ACME account NAME"})
+	}, behaviour{dryRun: true, strict: true, brief: true, done: "Updated ACME account NAME"})
 	setRules := acmeRuleFlags(cmd)
 	cli.AllowClearing(cmd, "dns", "ip", "common-name")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -171,7 +171,7 @@ An empty value, as in --ip '', removes the DNS names, the addresses or the commo
 			if warn(cmd, x.Warnings...); x.ManagedBy != "" {
 				warn(cmd, "the account is managed by "+x.ManagedBy+", which may undo this change")
 			}
-			return a.out.Print(cmd.OutOrStdout(), x, func() cli.Table { return describeAccount(x) })
+			return a.printRecord(cmd, x, func() cli.Table { return describeAccount(x) })
 		})
 	}
 	return cmd

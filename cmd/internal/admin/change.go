@@ -72,15 +72,19 @@ func (a *admin) printChange(cmd *cobra.Command, out outcome, effects *adminv1.Pr
 
 	who := whoChanges{effects.GetGains(), effects.GetLosses(), effects.GetNamedWarnings()}
 	out.value = withInUse(cli.Merged{out.value, who}, effects.GetInUse())
-	if out.table == nil || a.omitsRecord(cmd) {
-		err = a.printIfJSON(cmd, out.value)
-	} else {
-		err = a.out.Print(cmd.OutOrStdout(), out.value, out.table)
-	}
+	err = a.printRecord(cmd, out.value, out.table)
 	if isDryRun(cmd) {
 		return cmp.Or(err, refusal)
 	}
 	return err
+}
+
+// printRecord prints a record unless the command is brief. Without a table, only -o json and yaml print anything.
+func (a *admin) printRecord(cmd *cobra.Command, value any, table func() cli.Table) error {
+	if table == nil || a.omitsRecord(cmd) {
+		return a.printIfJSON(cmd, value)
+	}
+	return a.out.Print(cmd.OutOrStdout(), value, table)
 }
 
 func (a *admin) printIfJSON(cmd *cobra.Command, value any) error {

@@ -44,7 +44,7 @@ func (a *admin) showDatabase(cmd *cobra.Command, f databaseCall) error {
 			return err
 		}
 		warn(cmd, d.Warnings...)
-		return a.out.Print(cmd.OutOrStdout(), d, func() cli.Table { return describeDatabase(d) })
+		return a.printRecord(cmd, d, func() cli.Table { return describeDatabase(d) })
 	})
 }
 

@@ -215,7 +215,7 @@ new one in the database first.`,
 				return c.AddDatabase(ctx, req)
 			})
 		},
-	}, behaviour{dryRun: true, strict: true, accept: true, done: "Updated database NAME"})
+	}, behaviour{dryRun: true, strict: true, accept: true, brief: true, done: "Updated database NAME"})
 	f := cmd.Flags()
 	f.StringVar(&d.Address, "address", "", "the server's `HOST:PORT`, for members and workloads")
 	f.StringVar(&d.Database, "database", "", "the database's `name` on the server")

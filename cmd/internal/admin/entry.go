@@ -184,7 +184,7 @@ An empty value, as in --dns '', removes the field. That works for --dns, --commo
 			})
 		},
 	}, behaviour{
-		argument: cli.AsID, shortNames: entryNamesToChange(), dryRun: true, strict: true, accept: true,
+		argument: cli.AsID, shortNames: entryNamesToChange(), dryRun: true, strict: true, accept: true, brief: true,
 	})
 	f.add(a, cmd)
 	cmd.Flags().StringSliceVar(&add, "add-selector", nil, "a selector to add (repeatable)")

@@ -257,7 +257,7 @@ next apply cannot lift it. The manager itself passes --managed-by to edit in pla
 			})
 		},
 	}, behaviour{
-		shortNames: intentionNamesToChange(), dryRun: true, strict: true, accept: true,
+		shortNames: intentionNamesToChange(), dryRun: true, strict: true, accept: true, brief: true,
 		done: "Updated intention NAME",
 	})
 	f.add(a, cmd)

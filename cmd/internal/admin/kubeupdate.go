@@ -29,7 +29,7 @@ If someone else changes or deletes the registration at the same moment, this com
 		Example: `  countersign kube update prod --agent-account old/agent --agent-account new/agent
   countersign kube update edge --no-default-id --dry-run`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: a.completeKube,
-	}, behaviour{dryRun: true, strict: true, accept: true, done: "Updated Kubernetes cluster NAME"})
+	}, behaviour{dryRun: true, strict: true, accept: true, brief: true, done: "Updated Kubernetes cluster NAME"})
 	f := cmd.Flags()
 	accounts := f.StringSlice("agent-account", nil,
 		"NAMESPACE/SERVICEACCOUNT whose pods may be node agents (repeatable)")
@@ -87,5 +87,5 @@ func (a *admin) replaceKubeCluster(ctx context.Context, cmd *cobra.Command, conn
 		return err
 	}
 	warn(cmd, res.Warnings...)
-	return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeKubeCluster(nil, res) })
+	return a.printRecord(cmd, res, func() cli.Table { return describeKubeCluster(nil, res) })
 }

@@ -148,7 +148,7 @@ func (a *admin) scopeUpdate() *cobra.Command {
 		Long: `Replace the named lists of a scope. An empty value, as in --dns '', empties a list. The scope's admins gain and lose
 rights at once. Records that they created are kept.`,
 		Example: "  countersign scope update shop --secrets shop/,transit/shop", ValidArgsFunction: a.completeScopes,
-	}, behaviour{dryRun: true, strict: true, accept: true, done: "Updated scope NAME"})
+	}, behaviour{dryRun: true, strict: true, accept: true, brief: true, done: "Updated scope NAME"})
 	merge := addScopeLists(cmd)
 	cli.AllowClearing(cmd, "id", "selector", "secrets", "dns")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -210,7 +210,7 @@ func (a *admin) printScope(cmd *cobra.Command, s *adminv1.Scope, err error) erro
 		return err
 	}
 	warn(cmd, s.Warnings...)
-	return a.out.Print(cmd.OutOrStdout(), s, func() cli.Table {
+	return a.printRecord(cmd, s, func() cli.Table {
 		return cli.Describe(s.Name, s, cli.Words{"admins": cli.Row("admin", s.Admins...)})
 	})
 }

@@ -49,7 +49,7 @@ func printKey[Req any](a *admin, cmd *cobra.Command, req Req, table func(*adminv
 		if err != nil {
 			return err
 		}
-		return a.out.Print(cmd.OutOrStdout(), key, func() cli.Table { return table(key) })
+		return a.printRecord(cmd, key, func() cli.Table { return table(key) })
 	})
 }
 
@@ -211,7 +211,7 @@ kept, so lowering the minimum undoes it.`,
 			req := &adminv1.UpdateTransitKeyRequest{Name: args[0], MinVersion: minimum, KubernetesRewritten: rewritten}
 			return printKey(a, cmd, req, describeKey, adminv1.TransitClient.UpdateTransitKey)
 		},
-	}), behaviour{dryRun: true, done: "Updated transit key NAME"})
+	}), behaviour{dryRun: true, brief: true, done: "Updated transit key NAME"})
 	cmd.Flags().Uint32Var(&minimum, "min-version", 0, "the oldest version that decrypts and verifies")
 	rewrittenFlag(cmd, &rewritten)
 	return cmd

@@ -94,7 +94,7 @@ func testDatabase(w *harness.DBWorld) {
 	if _, _, err := db.Open("broker", "", ""); err == nil {
 		t.Error("the broker needs no password")
 	}
-	if out := w.MustAdmin("database", "update", "shop", "--ttl", "2h"); !strings.Contains(out, " 2h") {
+	if out := w.MustAdmin("database", "update", "shop", "--ttl", "2h", "-o", "wide"); !strings.Contains(out, " 2h") {
 		t.Errorf("the TTL has not changed: %s", out)
 	}
 	second, other := w.Login("shop", "2")
