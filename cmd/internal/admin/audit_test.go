@@ -30,12 +30,16 @@ func TestOnlyAWideRecordLineRepeatsItself(t *testing.T) {
 	r := &audit.Record{Event: audit.Event{
 		Outcome: audit.Refused,
 		Reason:  "no policy allows it. To see why, run: `countersign check`",
-		Details: audit.Details{{Key: "after", Value: "{"}, {Key: "after_02", Value: "}"}, {Key: "can", Value: "read"}},
+		Details: audit.Details{
+			{Key: "after", Value: "{"}, {Key: "after_02", Value: "}"}, {Key: "can", Value: "read"},
+			{Key: "old_role", Value: "reader"},
+		},
 	}}
 	for _, wide := range []bool{false, true} {
 		line := recordLine(r, auditwords.Names{}, wide)
 		for text, want := range map[string]bool{
-			"after=": wide, "after_02=": wide, "countersign check": wide, `can="read"`: true, "no policy allows": true,
+			"after=": wide, "after_02=": wide, "old_role=": wide, "countersign check": wide,
+			`can="read"`: true, "no policy allows": true,
 		} {
 			if strings.Contains(line, text) != want {
 				t.Errorf("with wide = %t, want %q in the line: %t, got %s", wide, text, want, line)
@@ -61,44 +65,6 @@ func TestRecordLineShortensOnlyARefusalToItsCause(t *testing.T) {
 		r := &audit.Record{Event: audit.Event{Outcome: c.outcome, Reason: c.reason}}
 		if line := recordLine(r, auditwords.Names{}, false); !strings.HasSuffix(line, c.want) {
 			t.Errorf("got %s, want it to end with %s", line, c.want)
-		}
-	}
-}
-
-func TestRecordLineHasOnlyTheOldValuesThatChanged(t *testing.T) {
-	const web, api = "spiffe://example.org/web", "spiffe://example.org/api"
-	for name, c := range map[string]struct {
-		subjects        []string
-		selectors, want string
-	}{
-		"neither changed":      {[]string{"E", web}, "a", ""},
-		"a new ID":             {[]string{"E", api, web}, "a", "old_id"},
-		"only the new ID":      {[]string{"E", api}, "a", "old_id"},
-		"no ID in the subject": {[]string{"E"}, "a", "old_id"},
-		"new selectors":        {[]string{"E", web}, "a b", "old_selectors"},
-		"a deletion":           {[]string{"E", web}, "", "old_selectors"},
-	} {
-		r := &audit.Record{Event: audit.Event{Subjects: c.subjects, Details: audit.Details{
-			{Key: "old_id", Value: web}, {Key: "old_selectors", Value: "a"}, {Key: "selectors", Value: c.selectors},
-		}}}
-		for _, wide := range []bool{false, true} {
-			line := recordLine(r, auditwords.Names{}, wide)
-			for _, key := range []string{"old_id", "old_selectors"} {
-				if want := wide || key == c.want; strings.Contains(line, key+"=") != want {
-					t.Errorf("%s, with wide = %t: want %s in the line: %t, got %s", name, wide, key, want, line)
-				}
-			}
-		}
-	}
-}
-
-func TestRecordLineDoesNotCompareAPieceOfAValue(t *testing.T) {
-	for key, want := range map[string]bool{"selectors_02": true, "part": true, "after_02": false} {
-		r := &audit.Record{Event: audit.Event{Details: audit.Details{
-			{Key: "old_selectors", Value: "a"}, {Key: "selectors", Value: "a"}, {Key: key, Value: "b"},
-		}}}
-		if line := recordLine(r, auditwords.Names{}, false); strings.Contains(line, "old_selectors=") != want {
-			t.Errorf("beside %s, want old_selectors in the line: %t, got %s", key, want, line)
 		}
 	}
 }

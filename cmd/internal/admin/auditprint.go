@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io"
 	"regexp"
-	"slices"
 	"strings"
 	"time"
 
@@ -109,7 +108,8 @@ func recordLine(r *audit.Record, names auditwords.Names, wide bool) string {
 		return b.String() + "  " + trafficVerdict(&t)
 	}
 	for _, d := range r.Details {
-		if wide || !addsNothing(&r.Event, d) {
+		// The record's versions and old values mostly repeat the other details, and --changes prints what differs.
+		if wide || (d.Value != "" && !auditwords.IsVersion(d.Key) && !strings.HasPrefix(d.Key, "old_")) {
 			fmt.Fprintf(&b, "  %s=%q", d.Key, d.Value)
 		}
 	}
@@ -138,19 +138,3 @@ func recordLine(r *audit.Record, names auditwords.Names, wide bool) string {
 // firstSentence finds the cause in a refusal, whose further sentences advise the caller. A full stop in double quotes
 // is the caller's text, which must not end the sentence and so hide the cause.
 var firstSentence = regexp.MustCompile(`^((?:"(?:[^"\\]|\\.)*"|[^"])*?)\. `)
-
-// addsNothing reports whether a detail is empty, a record's version in JSON, or an old value that has not changed.
-func addsNothing(e *audit.Event, d audit.Detail) bool {
-	if d.Key == "old_id" { // the subjects have the new ID
-		isOther := func(s string) bool { return s != d.Value && strings.HasPrefix(s, "spiffe://") }
-		return slices.Contains(e.Subjects, d.Value) && !slices.ContainsFunc(e.Subjects, isOther)
-	}
-
-	// The log stores a long value in pieces, and two values may differ although one of their pieces is equal.
-	isPiece := func(x audit.Detail) bool {
-		return x.Key == "part" || (strings.HasSuffix(x.Key, "_02") && !auditwords.IsVersion(x.Key))
-	}
-	key, isOld := strings.CutPrefix(d.Key, "old_")
-	unchanged := isOld && d.Value == e.Details.Get(key) && !slices.ContainsFunc(e.Details, isPiece)
-	return d.Value == "" || auditwords.IsVersion(d.Key) || unchanged
-}
