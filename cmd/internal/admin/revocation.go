@@ -67,7 +67,7 @@ with --block the role operator. The SVIDs of admins, people and downstream clust
 	cli.ReadFlags(f, cli.AsID, "id")
 	var earlier []*adminv1.Agent
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
-		a.timeout = a.timeoutOr(cmd, 30*time.Second) // the member may search the audit logs three times, for 8 s each
+		a.timeout = a.timeoutOr(cmd, 30*time.Second) // the member's searches of the audit logs share this time
 		if req.Id = typed.ID(req.Id); f.Changed("block") {
 			req.Block = durationpb.New(*block)
 		}

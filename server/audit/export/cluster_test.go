@@ -281,7 +281,7 @@ func TestSearchFindsItsFurtherTextsAtEveryMember(t *testing.T) {
 		logs := logsearch.Logs{Query: c.members["a"].QueryCluster}
 		var found []string
 		keep := func(r *audit.Record) { found = append(found, r.Subjects...) }
-		gaps := logs.SearchAlso(t.Context(), logsearch.Aliases{Subject: []string{"a2", "b3"}}, keep,
+		gaps := logs.SearchWithin(t.Context(), time.Minute, logsearch.Aliases{Subject: []string{"a2", "b3"}}, keep,
 			&adminv1.AuditQuery{Subject: "b1", Actions: []string{string(audit.MintJWT)}})
 		if want := []string{"a2", "b1", "b3"}; !slices.Equal(found, want) || len(gaps) > 0 {
 			t.Errorf("found %q with the gaps %q, want %q and no gap", found, gaps, want)

@@ -17,10 +17,10 @@ import (
 	"countersign.io/countersign/server/calls/peers"
 )
 
-// searchTime bounds one search. It is longer than a search waits for a silent member.
-const searchTime = 8 * time.Second
+// Brief limits a search that holds up something more urgent. It is longer than a search waits for a silent member.
+const Brief = 8 * time.Second
 
-const outOfTime = "the search of the audit log timed out. Use \"countersign audit query\" to search all of it"
+const outOfTime = "the search of the audit log timed out. Use a longer --timeout"
 
 // Logs are the audit logs of a cluster. All fields are required.
 type Logs struct {
@@ -49,17 +49,17 @@ type searchKey struct{}
 // InSearch reports whether a query comes from Search.
 func InSearch(ctx context.Context) bool { return ctx.Value(searchKey{}) != nil }
 
-// Search runs the queries concurrently, and calls each, one at a time, with the records that match and have a subject.
-// It says what may be missing.
+// Search is SearchWithin with the limit Brief and no further texts.
 func (l *Logs) Search(ctx context.Context, each func(*audit.Record), queries ...*adminv1.AuditQuery) (gaps []string) {
-	return l.SearchAlso(ctx, Aliases{}, each, queries...)
+	return l.SearchWithin(ctx, Brief, Aliases{}, each, queries...)
 }
 
-// SearchAlso is Search with further texts that may match in place of each query's own. Every query is a pass over the
-// logs, so one query with several texts costs less than a query for each.
-func (l *Logs) SearchAlso(ctx context.Context, also Aliases, each func(*audit.Record),
+// SearchWithin runs the queries concurrently, and calls each, one at a time, with the records that match and have a
+// subject. It ends after the limit or before the deadline, and says what may be missing. The texts in also may match in
+// place of each query's own, which costs less than a query for each, because every query is a pass over the logs.
+func (l *Logs) SearchWithin(ctx context.Context, limit time.Duration, also Aliases, each func(*audit.Record),
 	queries ...*adminv1.AuditQuery) (gaps []string) {
-	ctx, cancel := peers.WithinDeadline(context.WithValue(ctx, searchKey{}, also), searchTime)
+	ctx, cancel := peers.WithinDeadline(context.WithValue(ctx, searchKey{}, also), limit)
 	defer cancel()
 	found := &results{ctx: ctx, each: each}
 	var running sync.WaitGroup

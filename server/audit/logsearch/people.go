@@ -82,7 +82,7 @@ func namesIn(login *audit.Record) (names []string) {
 
 // People returns everybody whose ID token a member has verified, as far as the logs go back. Refused logins count,
 // because only those have a blocked person's new name.
-func (l *Logs) People(ctx context.Context) (people []*Person, gaps []string) {
+func (l *Logs) People(ctx context.Context, limit time.Duration) (people []*Person, gaps []string) {
 	logins := func() *adminv1.AuditQuery {
 		return &adminv1.AuditQuery{
 			Subject: l.TrustDomain.IDString() + "/" + identity.ReservedPath + "/person/",
@@ -94,7 +94,7 @@ func (l *Logs) People(ctx context.Context) (people []*Person, gaps []string) {
 	recent.Since = timestamppb.New(l.Now().Add(-identity.MaxX509TTL - time.Hour))
 	older.Until = recent.Since
 	found := map[string]*Person{}
-	gaps = l.Search(ctx, func(e *audit.Record) {
+	gaps = l.SearchWithin(ctx, limit, Aliases{}, func(e *audit.Record) {
 		id, _ := spiffeid.FromString(e.Subjects[0])
 		key := revocation.PersonOf(id)
 		if key == "" {
@@ -128,7 +128,7 @@ type Aliases struct {
 	Gaps         []string // beyond those that the query will report itself
 }
 
-// Aliases looks up the texts of an admin's query. Nil Logs know nobody. A query from SearchAlso has brought its own.
+// Aliases looks up the texts of an admin's query. Nil Logs know nobody. A query from SearchWithin has brought its own.
 func (l *Logs) Aliases(ctx context.Context, who, subject string) (a Aliases) {
 	if also, inSearch := ctx.Value(searchKey{}).(Aliases); inSearch {
 		return also
@@ -139,7 +139,7 @@ func (l *Logs) Aliases(ctx context.Context, who, subject string) (a Aliases) {
 	if l == nil || (!mayBeName(who) && !mayBeName(subject)) {
 		return a
 	}
-	people, gaps := l.People(ctx)
+	people, gaps := l.People(ctx, Brief)
 	whole := !TimedOut(gaps)
 	idsOf := func(name string) (ids []string) {
 		for _, p := range people {

@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/audit/logsearch"
 	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/peers"
@@ -195,6 +196,119 @@ func TestSiblingOfASerialNumberBesideIncompleteLogs(t *testing.T) {
 					}
 				}
 			})
+		})
+	}
+}
+
+func TestSearchLastsAsLongAsTheCallerWaits(t *testing.T) {
+	const leaked, sibling, missed = "4f1c9a60d2e87b35", "4f1c9a60d2e87b36", "a revoked key may still work"
+	for name, c := range map[string]struct {
+		timeout, searchTime time.Duration
+		wantRevoked         bool
+	}{
+		"the default timeout": {30 * time.Second, 20 * time.Second, true},
+		"a long timeout":      {10 * time.Minute, 5 * time.Minute, true},
+		"too short a timeout": {30 * time.Second, 5 * time.Minute, false},
+		"no deadline":         {0, 5 * time.Minute, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				now := time.Now()
+				event := func(id, serial string) audit.Event {
+					return audit.Event{
+						Time: now.Add(-time.Minute), NotAfter: now.Add(time.Hour), Action: audit.IssueX509,
+						Subjects: []string{id}, Serial: serial, Workload: []string{"k8s:pod-uid:1"}, Revision: 4,
+					}
+				}
+				logs := logsWith([]audit.Event{event(web, leaked), event(jobs, sibling)})
+				answer := logs.Query
+				logs.Query = func(q *adminv1.AuditQuery, out grpc.ServerStreamingServer[adminv1.ClusterRecords]) error {
+					if q.Subject == web { // the index serves it
+						return answer(q, out)
+					}
+					takes := c.searchTime
+					if q.Subject != "" { // the search for the secrets reads the whole log
+						takes = day
+					}
+					select {
+					case <-time.After(takes):
+						return answer(q, out)
+					case <-out.Context().Done():
+						return out.Context().Err()
+					}
+				}
+
+				state := &siblingState{
+					writeTime: time.Second,
+					first: &revocation.Record{
+						ID: web, Revision: 5, Cluster: 1, CreatedAt: now, BlockUntil: now.Add(time.Hour),
+					},
+				}
+				state.policies = secret.NewPolicies()
+				s := New(Config{
+					Self: peers.Self{Now: time.Now}, State: state, Logs: logs, Holders: &rollout.List{Entries: state},
+					Enforcers: func(context.Context, uint64) livesvids.Enforcers { return livesvids.Enforcers{} },
+				})
+
+				ctx, limit := t.Context(), time.Minute
+				if c.timeout > 0 {
+					var cancel context.CancelFunc
+					ctx, cancel = context.WithTimeout(ctx, c.timeout)
+					defer cancel()
+					limit = c.timeout
+				}
+				out := &adminv1.Revocation{Name: web}
+				s.complete(ctx, out, nil)
+
+				if took := time.Since(now); took >= limit {
+					t.Errorf("the report took %v, want less than %v", took, limit)
+				}
+				_, revoked := state.Revocation(sibling)
+				said := strings.Join(out.Warnings, "\n")
+				if revoked != c.wantRevoked || strings.Contains(said, missed) == c.wantRevoked {
+					t.Errorf("revoked = %t with the warnings %q, want %t, and otherwise a warning",
+						revoked, said, c.wantRevoked)
+				}
+			})
+		})
+	}
+}
+
+func TestSearchBeforeTheWriteLeavesTimeForIt(t *testing.T) {
+	const timeout = 10 * time.Minute
+	endless := func(_ *adminv1.AuditQuery, out grpc.ServerStreamingServer[adminv1.ClusterRecords]) error {
+		<-out.Context().Done()
+		return out.Context().Err()
+	}
+	s := New(Config{State: emptyState{}, Logs: &logsearch.Logs{Now: time.Now, Query: endless}})
+	serial := func(force bool) func(context.Context) {
+		return func(ctx context.Context) {
+			_, err := s.findHolder(ctx, &revocation.Record{CreatedAt: time.Now()}, force)
+			if (err == nil) != force {
+				t.Errorf("with force = %t, got the error %v, want one only without force", force, err)
+			}
+		}
+	}
+	person := func(ctx context.Context) {
+		s.findPeople(ctx, &revocation.Record{}, &personSearch{name: "ann", depth: promptLogs})
+	}
+
+	for name, c := range map[string]struct {
+		search      func(context.Context)
+		least, most time.Duration
+	}{
+		"a serial number, which must be found": {serial(false), timeout / 2, timeout / 10 * 9},
+		"a forced serial number":               {serial(true), time.Second, 16 * time.Second},
+		"the first search for a person":        {person, time.Second, 10 * time.Second},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(t.Context(), timeout)
+			defer cancel()
+			began := time.Now()
+			c.search(ctx)
+			if took := time.Since(began); took < c.least || took > c.most {
+				t.Errorf("%s: the search took %v, want %v to %v", name, took, c.least, c.most)
+			}
 		})
 	}
 }

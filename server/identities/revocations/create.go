@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/times"
+	"countersign.io/countersign/server/audit/logsearch"
 	"countersign.io/countersign/server/calls/authn/scope"
 	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/calls/skipmembers"
@@ -59,13 +60,8 @@ func (s *Service) CreateRevocation(ctx context.Context,
 // complete revokes the siblings of a revocation that is in force, and adds the report, which shares their search. It
 // goes on if the caller hangs up, but keeps the call's deadline, so that a caller who waits learns what is left.
 func (s *Service) complete(ctx context.Context, out *adminv1.Revocation, issued *audit.Record) {
-	deadline, limited := ctx.Deadline()
-	ctx = context.WithoutCancel(ctx)
-	if limited {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithDeadline(ctx, deadline)
-		defer cancel()
-	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeLeft(ctx))
+	defer cancel()
 
 	if r, ok := s.cfg.State.Revocation(out.Name); ok {
 		report, warnings := s.report(ctx, r.Subject(), issued, revokeSiblings)
@@ -177,13 +173,14 @@ func (s *Service) hasOtherIssuers() bool {
 func (s *Service) findHolder(ctx context.Context, r *revocation.Record, force bool) (*audit.Record, error) {
 	// A silent member is awaited only if no other has issued the certificate, and the revocation depends on that.
 	attempts := []context.Context{skipmembers.Alone(ctx), skipmembers.Begin(ctx, skipmembers.BriefTime)}
+	limit := logsearch.Brief
 	if !force || effects.JudgedAsAWhole(ctx) {
-		attempts = append(attempts, ctx)
+		attempts, limit = append(attempts, ctx), timeLeft(ctx)
 	}
 	var issued *audit.Record
 	var gaps []string
 	for _, asking := range attempts {
-		issued, gaps = s.issuanceOf(asking, r)
+		issued, gaps = s.issuanceOf(asking, min(limit, half(ctx)), r)
 		if issued != nil || len(gaps) == 0 {
 			break
 		}
@@ -212,11 +209,12 @@ func (s *Service) findHolder(ctx context.Context, r *revocation.Record, force bo
 }
 
 // issuanceOf returns the audit record of the certificate with the record's serial number, or nil.
-func (s *Service) issuanceOf(ctx context.Context, r *revocation.Record) (issued *audit.Record, gaps []string) {
+func (s *Service) issuanceOf(ctx context.Context, limit time.Duration,
+	r *revocation.Record) (issued *audit.Record, gaps []string) {
 	serial := r.Serial.String()
 	q := query(r.CreatedAt.Add(-identity.MaxACMETTL-24*time.Hour), serial, issuances)
 	q.Tail = 1 // the search then begins with the newest records
-	gaps = s.cfg.Logs.Search(ctx, func(e *audit.Record) {
+	gaps = s.cfg.Logs.SearchWithin(ctx, limit, logsearch.Aliases{}, func(e *audit.Record) {
 		if e.Serial == serial {
 			issued = e
 		}

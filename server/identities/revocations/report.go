@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"sync"
-	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
@@ -13,15 +12,12 @@ import (
 	"countersign.io/countersign/server/authority/livesvids"
 	"countersign.io/countersign/server/authority/rollout"
 	"countersign.io/countersign/server/calls/authn/scope"
-	"countersign.io/countersign/server/calls/peers"
 )
 
 const (
 	maxListed = 1000
 	// maxServed bounds the workloads that are told apart for counting.
 	maxServed = 100_000
-	// reportTime bounds the work for a report if the call has no earlier deadline.
-	reportTime = time.Minute
 )
 
 // siblingAction says what is done with the siblings that the search for a report finds.
@@ -73,35 +69,31 @@ type findings struct {
 func (s *Service) investigate(ctx context.Context, r *revocation.Record, issued *audit.Record,
 	action siblingAction) *findings {
 	// The last step must end before the call does, or the caller would get a timeout in place of a report with gaps.
-	// The searches end earlier still. If they time out, there must be time to revoke the siblings that they have
-	// found, and to list the readable secrets.
-	ctx, cancel := peers.WithinDeadline(ctx, reportTime)
+	ctx, cancel := context.WithTimeout(ctx, timeLeft(ctx)/10*9)
 	defer cancel()
-	searching, stop := peers.WithinDeadline(ctx, reportTime)
-	defer stop()
 
 	f := &findings{record: r}
 	var asking sync.WaitGroup
 	var peopleGaps []string
 	if kindOf(r) == ofPerson { // only members accept a person's SVID
-		asking.Go(func() { f.people, peopleGaps = s.coveredPeople(searching, r) })
+		asking.Go(func() { f.people, peopleGaps = s.coveredPeople(ctx, r) })
 	} else {
 		asking.Go(func() { f.enforcers = s.cfg.Enforcers(ctx, r.LogIndex()) })
 		asking.Go(func() { f.downstreams = s.judgeDownstreams(ctx, r) })
 		f.upstream, f.outsiders = s.judgeUpstream(r), s.cfg.Holders.OfRevocation()
 	}
-	f.history = s.history(searching, r, issued)
+	f.history = s.history(ctx, r, issued)
 	var siblingGaps []string
 	asking.Go(func() {
 		var found []sibling
-		found, siblingGaps = s.siblings(searching, r, f.history)
+		found, siblingGaps = s.siblings(ctx, r, f.history)
 		if action == revokeSiblings {
 			f.sameKeyErr = s.revokeEach(ctx, r, found)
 		}
 		f.sameKey = idsOf(slices.DeleteFunc(found, func(c sibling) bool { return s.isRevoked(c.certificate) }))
 		f.sameKeyMissed = mayHaveSiblings(r) && len(f.history.gaps)+len(siblingGaps) > 0
 	})
-	f.exposed = s.exposure(searching, r, f.history)
+	f.exposed = s.exposure(ctx, r, f.history)
 	asking.Wait()
 
 	f.limits, f.nameAlone = s.limits(r), s.blocksNameAlone(r)

@@ -48,13 +48,12 @@ func TestScopedReportNamesNothingOutside(t *testing.T) {
 	}
 }
 
-// A repetition with the same timeout would end in the same way. The revoked certificate's own ID counts too, because
-// an ACME client may have renewed with the same key.
+// A repetition with the same timeout would end in the same way, and no timeout brings back missing records.
 func TestAdviceAfterAnIncompleteSearchForSiblings(t *testing.T) {
 	for _, missed := range []bool{true, false} {
 		f := &findings{record: &revocation.Record{ID: web}, history: &history{seen: true}, sameKeyMissed: missed}
 		said := strings.Join(f.warnings(), "\n")
-		for _, advice := range []string{"--timeout", "every SPIFFE ID"} {
+		for _, advice := range []string{"a longer --timeout", "docs/reference/revocation.md"} {
 			if strings.Contains(said, advice) != missed {
 				t.Errorf("warnings = %q, want %q in them: %t", said, advice, missed)
 			}

@@ -119,7 +119,8 @@ func (s *Service) siblings(ctx context.Context, r *revocation.Record, h *history
 
 	found := map[string]sibling{}
 	queries, also := siblingQueries(r, h)
-	gaps = s.cfg.Logs.SearchAlso(ctx, also, func(e *audit.Record) {
+	// This is the last search that the siblings need, so it leaves only the time to revoke them.
+	gaps = s.cfg.Logs.SearchWithin(ctx, timeLeft(ctx)/5*4, also, func(e *audit.Record) {
 		c, ok := certificateOf(e)
 		if !ok || c.serial == r.Key() || c.id == r.Key() || len(found) == maxSiblings {
 			return

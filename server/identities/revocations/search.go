@@ -13,7 +13,19 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/server/audit/logsearch"
 )
+
+// timeLeft is how much longer the caller waits. A caller without a deadline is taken to wait for a minute.
+func timeLeft(ctx context.Context) time.Duration {
+	if deadline, ok := ctx.Deadline(); ok {
+		return time.Until(deadline)
+	}
+	return time.Minute
+}
+
+// half is the usual limit of a search. A longer timeout always helps it, and the next step never lacks time.
+func half(ctx context.Context) time.Duration { return timeLeft(ctx) / 2 }
 
 // The actions that give an SVID, and those whose caller knows a secret's value.
 var (
@@ -52,7 +64,7 @@ func (s *Service) history(ctx context.Context, r *revocation.Record, issued *aud
 	h := &history{served: map[string]bool{}, holders: map[string]*adminv1.RevocationReport_Holder{}}
 	if kindOf(r) == ofSerial {
 		if issued == nil {
-			issued, h.gaps = s.issuanceOf(ctx, r)
+			issued, h.gaps = s.issuanceOf(ctx, half(ctx), r)
 		}
 		if issued != nil {
 			h.gaps = nil // a certificate has only one record, so none is missing
@@ -67,7 +79,8 @@ func (s *Service) history(ctx context.Context, r *revocation.Record, issued *aud
 		life = identity.MaxACMETTL
 	}
 	since := r.CreatedAt.Add(-life)
-	h.gaps = s.cfg.Logs.Search(ctx, func(e *audit.Record) { h.consider(r, e) }, historyQuery(r, since))
+	consider := func(e *audit.Record) { h.consider(r, e) }
+	h.gaps = s.cfg.Logs.SearchWithin(ctx, half(ctx), logsearch.Aliases{}, consider, historyQuery(r, since))
 	if h.from.IsZero() {
 		h.from = since
 	}

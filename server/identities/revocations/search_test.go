@@ -121,7 +121,7 @@ func TestSiblingsOfAChosenKeyReachBack(t *testing.T) {
 		var got []string
 		queries, also := siblingQueries(r, h)
 		keep := func(e *audit.Record) { got = append(got, e.Serial) }
-		logsWith(events).SearchAlso(t.Context(), also, keep, queries...)
+		logsWith(events).SearchWithin(t.Context(), day, also, keep, queries...)
 		slices.Sort(got)
 		if !slices.Equal(got, c.want) {
 			t.Errorf("for %s by %q, the search reads %q, want %q", c.leaked.Action, c.leaked.Workload, got, c.want)

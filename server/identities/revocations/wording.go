@@ -62,9 +62,8 @@ func (f *findings) warnings() []string {
 	}
 	if f.sameKeyMissed {
 		warnings = append(warnings, "a revoked key may still work with other certificates, because the search for "+
-			"them was incomplete. Repeat the revocation in this cluster with --timeout 1m. If this warning stays, run "+
-			"this for every SPIFFE ID of the workload, which makes all their holders need new SVIDs: "+
-			"`countersign revocation create --id ID`")
+			"them was incomplete. Repeat the revocation in this cluster with a longer --timeout. If this warning "+
+			"stays, see docs/reference/revocation.md")
 	}
 	if n := f.hiddenSecrets; n > 0 {
 		warnings = append(warnings, fmt.Sprintf("%s outside your scopes %s read too. Tell an operator with a "+
