@@ -249,10 +249,10 @@ has a lower sequence number. Use them when the partner has recreated its trust d
 			if err != nil {
 				return err
 			}
-			return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeFederation(res) })
+			return a.printRecord(cmd, res, func() cli.Table { return describeFederation(res) })
 		})
 	}
-	return a.declare(cmd, behaviour{dryRun: true, strict: true, done: done})
+	return a.declare(cmd, behaviour{dryRun: true, strict: true, brief: update, done: done})
 }
 
 // publishMLDSAFlag adds --publish-ml-dsa. The function that it returns gives nil unless the flag is set.
