@@ -238,17 +238,7 @@ func TestSearchLastsAsLongAsTheCallerWaits(t *testing.T) {
 					}
 				}
 
-				state := &siblingState{
-					writeTime: time.Second,
-					first: &revocation.Record{
-						ID: web, Revision: 5, Cluster: 1, CreatedAt: now, BlockUntil: now.Add(time.Hour),
-					},
-				}
-				state.policies = secret.NewPolicies()
-				s := New(Config{
-					Self: peers.Self{Now: time.Now}, State: state, Logs: logs, Holders: &rollout.List{Entries: state},
-					Enforcers: func(context.Context, uint64) livesvids.Enforcers { return livesvids.Enforcers{} },
-				})
+				s, state := withBlockOfWeb(logs, now)
 
 				ctx, limit := t.Context(), time.Minute
 				if c.timeout > 0 {
@@ -311,4 +301,46 @@ func TestSearchBeforeTheWriteLeavesTimeForIt(t *testing.T) {
 			}
 		})
 	}
+}
+
+// A member whose disk hangs holds back the records of all others for five seconds, in every search.
+func TestReportOutwaitsASilentMember(t *testing.T) {
+	for timeout, want := range map[time.Duration][]string{15 * time.Second: {"shop/a"}, 8 * time.Second: nil} {
+		synctest.Test(t, func(t *testing.T) {
+			now := time.Now()
+			logs := logsWith([]audit.Event{{
+				Time: now.Add(-time.Minute), Action: audit.ReadSecret, Subjects: []string{"shop/a", web}, Revision: 4,
+			}})
+			answer := logs.Query
+			logs.Query = func(q *adminv1.AuditQuery, out grpc.ServerStreamingServer[adminv1.ClusterRecords]) error {
+				select {
+				case <-time.After(5 * time.Second):
+					return answer(q, out)
+				case <-out.Context().Done():
+					return out.Context().Err()
+				}
+			}
+			s, _ := withBlockOfWeb(logs, now)
+
+			ctx, cancel := context.WithTimeout(t.Context(), timeout)
+			defer cancel()
+			out, err := s.GetRevocation(ctx, &adminv1.RevocationRequest{Name: web})
+			if got := out.GetReport().GetSecrets(); err != nil || ctx.Err() != nil || !slices.Equal(got, want) {
+				t.Errorf("within %v: secrets = %q with the errors %v and %v, want %q in time",
+					timeout, got, err, ctx.Err(), want)
+			}
+		})
+	}
+}
+
+func withBlockOfWeb(logs *logsearch.Logs, now time.Time) (*Service, *siblingState) {
+	state := &siblingState{
+		writeTime: time.Second,
+		first:     &revocation.Record{ID: web, Revision: 5, Cluster: 1, CreatedAt: now, BlockUntil: now.Add(time.Hour)},
+	}
+	state.policies = secret.NewPolicies()
+	return New(Config{
+		Self: peers.Self{Now: time.Now}, State: state, Logs: logs, Holders: &rollout.List{Entries: state},
+		Enforcers: func(context.Context, uint64) livesvids.Enforcers { return livesvids.Enforcers{} },
+	}), state
 }

@@ -180,7 +180,7 @@ func (s *Service) findHolder(ctx context.Context, r *revocation.Record, force bo
 	var issued *audit.Record
 	var gaps []string
 	for _, asking := range attempts {
-		issued, gaps = s.issuanceOf(asking, min(limit, half(ctx)), r)
+		issued, gaps = s.issuanceOf(asking, min(limit, share(ctx)), r)
 		if issued != nil || len(gaps) == 0 {
 			break
 		}

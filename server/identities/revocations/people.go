@@ -99,7 +99,7 @@ func (s *Service) findPeople(ctx context.Context, r *revocation.Record, search *
 		case promptLogs:
 			people, search.gaps = s.cfg.Logs.People(skipmembers.Begin(ctx, skipmembers.BriefTime), logsearch.Brief)
 		case allLogs:
-			people, search.gaps = s.cfg.Logs.People(ctx, half(ctx))
+			people, search.gaps = s.cfg.Logs.People(ctx, share(ctx))
 			return people
 		}
 		whole := search.depth == promptLogs && len(search.gaps) == 0
@@ -234,7 +234,7 @@ func (s *Service) checkDeletionByName(ctx context.Context, r *revocation.Record,
 	if len(r.People) == 0 {
 		return nil, checkVerifiable(r, name)
 	}
-	people, gaps := s.cfg.Logs.People(ctx, half(ctx))
+	people, gaps := s.cfg.Logs.People(ctx, share(ctx))
 	return gaps, withGaps(cmp.Or(checkNotOtherName(r, name, people), checkNotPastName(r, name, people)), gaps)
 }
 
@@ -263,13 +263,13 @@ func (s *Service) underOtherNames(ctx context.Context, name string) []*revocatio
 	if _, limited := scope.From(ctx); limited || strings.Contains(name, "://") || !s.cfg.Logs.HasLogins() {
 		return nil
 	}
-	people, _ := s.cfg.Logs.People(ctx, half(ctx)) // without a match, the caller is sent to the whole list
+	people, _ := s.cfg.Logs.People(ctx, share(ctx)) // without a match, the caller is sent to the whole list
 	return s.recordsOf(slices.DeleteFunc(people, func(p *logsearch.Person) bool { return !p.HasHad(name) }))
 }
 
 // coveredPeople names all whom a person's revocation covers.
 func (s *Service) coveredPeople(ctx context.Context, r *revocation.Record) (names, gaps []string) {
-	people, gaps := s.cfg.Logs.People(ctx, half(ctx))
+	people, gaps := s.cfg.Logs.People(ctx, share(ctx))
 	for _, p := range people {
 		if coversPerson(r, p) && len(names) < maxListed {
 			names = append(names, p.String())

@@ -24,8 +24,12 @@ func timeLeft(ctx context.Context) time.Duration {
 	return time.Minute
 }
 
-// half is the usual limit of a search. A longer timeout always helps it, and the next step never lacks time.
-func half(ctx context.Context) time.Duration { return timeLeft(ctx) / 2 }
+// share is the usual limit of a search. A longer timeout always helps it, and the next step never lacks time. It is
+// more than half of a short time, because a search returns nothing until it has given up on a silent member.
+func share(ctx context.Context) time.Duration {
+	left := timeLeft(ctx)
+	return max(left/2, min(left/3*2, logsearch.Brief))
+}
 
 // The actions that give an SVID, and those whose caller knows a secret's value.
 var (
@@ -64,7 +68,7 @@ func (s *Service) history(ctx context.Context, r *revocation.Record, issued *aud
 	h := &history{served: map[string]bool{}, holders: map[string]*adminv1.RevocationReport_Holder{}}
 	if kindOf(r) == ofSerial {
 		if issued == nil {
-			issued, h.gaps = s.issuanceOf(ctx, half(ctx), r)
+			issued, h.gaps = s.issuanceOf(ctx, share(ctx), r)
 		}
 		if issued != nil {
 			h.gaps = nil // a certificate has only one record, so none is missing
@@ -80,7 +84,7 @@ func (s *Service) history(ctx context.Context, r *revocation.Record, issued *aud
 	}
 	since := r.CreatedAt.Add(-life)
 	consider := func(e *audit.Record) { h.consider(r, e) }
-	h.gaps = s.cfg.Logs.SearchWithin(ctx, half(ctx), logsearch.Aliases{}, consider, historyQuery(r, since))
+	h.gaps = s.cfg.Logs.SearchWithin(ctx, share(ctx), logsearch.Aliases{}, consider, historyQuery(r, since))
 	if h.from.IsZero() {
 		h.from = since
 	}

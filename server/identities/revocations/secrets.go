@@ -186,5 +186,5 @@ func (s *Service) searchHolders(ctx context.Context, r *revocation.Record, texts
 	dayBefore := r.CreatedAt.Add(-identity.MaxX509TTL)
 	older, recent := query(ever(), texts[0], deliveries), query(dayBefore, texts[0], slices.Concat(deliveries, further))
 	older.Until = recent.Since
-	return s.cfg.Logs.SearchWithin(ctx, half(ctx), logsearch.Aliases{Subject: texts[1:]}, each, recent, older)
+	return s.cfg.Logs.SearchWithin(ctx, share(ctx), logsearch.Aliases{Subject: texts[1:]}, each, recent, older)
 }

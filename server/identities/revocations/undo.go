@@ -81,7 +81,7 @@ func (s *Service) coversNamesOutside(ctx context.Context, r *revocation.Record,
 	set scope.Set) (outside bool, gaps []string) {
 	now := s.cfg.Now()
 	ctx = logsearch.OfKeptLogs(ctx) // waiting would never close the gap of a member that keeps none
-	gaps = s.cfg.Logs.SearchWithin(ctx, half(ctx), logsearch.Aliases{}, func(e *audit.Record) {
+	gaps = s.cfg.Logs.SearchWithin(ctx, share(ctx), logsearch.Aliases{}, func(e *audit.Record) {
 		covered := e.Serial == r.Key() || (e.Subjects[0] == r.Key() && e.Revision < r.LogIndex())
 		names, addresses := strings.Fields(e.Details.Get("dns_names")), strings.Fields(e.Details.Get("ip_addresses"))
 		if covered && e.NotAfter.After(now) {
