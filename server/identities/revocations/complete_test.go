@@ -344,3 +344,41 @@ func withBlockOfWeb(logs *logsearch.Logs, now time.Time) (*Service, *siblingStat
 		Enforcers: func(context.Context, uint64) livesvids.Enforcers { return livesvids.Enforcers{} },
 	}), state
 }
+
+func TestWorkEndsSoonAfterTheCallerHangsUp(t *testing.T) {
+	const leaked, sibling, waits = "4f1c9a60d2e87b35", "4f1c9a60d2e87b36", 5 * time.Minute
+	for writeTime, wantRevoked := range map[time.Duration]bool{time.Second: true, day: false} {
+		synctest.Test(t, func(t *testing.T) {
+			now := time.Now()
+			event := func(id, serial string) audit.Event {
+				return audit.Event{
+					Time: now.Add(-time.Minute), NotAfter: now.Add(time.Hour), Action: audit.IssueX509,
+					Subjects: []string{id}, Serial: serial, Workload: []string{"k8s:pod-uid:1"}, Revision: 4,
+				}
+			}
+			logs := logsWith([]audit.Event{event(web, leaked), event(jobs, sibling)})
+			answer := logs.Query
+			logs.Query = func(q *adminv1.AuditQuery, out grpc.ServerStreamingServer[adminv1.ClusterRecords]) error {
+				if err := answer(q, out); q.Subject == web { // the index serves it
+					return err
+				}
+				<-out.Context().Done()
+				return out.Context().Err()
+			}
+			s, state := withBlockOfWeb(logs, now)
+			state.writeTime = writeTime
+
+			ctx, hangUp := context.WithTimeout(t.Context(), 1000*time.Hour)
+			defer hangUp()
+			time.AfterFunc(waits, hangUp)
+			s.complete(ctx, &adminv1.Revocation{Name: web}, nil)
+
+			if after := time.Since(now) - waits; after <= 0 || after > time.Minute {
+				t.Errorf("the work ended %v after the caller hung up, want up to a minute", after)
+			}
+			if _, revoked := state.Revocation(sibling); revoked != wantRevoked {
+				t.Errorf("with a write of %v, revoked = %t, want %t", writeTime, revoked, wantRevoked)
+			}
+		})
+	}
+}

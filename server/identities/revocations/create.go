@@ -58,9 +58,9 @@ func (s *Service) CreateRevocation(ctx context.Context,
 }
 
 // complete revokes the siblings of a revocation that is in force, and adds the report, which shares their search. It
-// goes on if the caller hangs up, but keeps the call's deadline, so that a caller who waits learns what is left.
+// outlasts a caller who hangs up, but keeps the call's deadline, so that a caller who waits learns what is left.
 func (s *Service) complete(ctx context.Context, out *adminv1.Revocation, issued *audit.Record) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeLeft(ctx))
+	ctx, cancel := outlast(ctx)
 	defer cancel()
 
 	if r, ok := s.cfg.State.Revocation(out.Name); ok {

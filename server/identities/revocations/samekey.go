@@ -167,7 +167,9 @@ func (s *Service) isRevoked(c certificate) bool {
 
 // revokeEach follows the write of a revocation, and a revocation that is repeated after a crash catches up on it.
 func (s *Service) revokeEach(ctx context.Context, r *revocation.Record, found []sibling) error {
-	ctx = effects.AfterVerdict(txn.Require(ctx, nil))
+	// A search that ended because the caller hung up may still have found some.
+	ctx, cancel := outlast(effects.AfterVerdict(txn.Require(ctx, nil)))
+	defer cancel()
 
 	var writers errgroup.Group
 	writers.SetLimit(siblingWriters)

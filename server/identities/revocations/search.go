@@ -31,6 +31,16 @@ func share(ctx context.Context) time.Duration {
 	return max(left/2, min(left/3*2, logsearch.Brief))
 }
 
+// graceTime bounds the work for a caller who has hung up, and who may have chosen any deadline.
+const graceTime = 30 * time.Second
+
+// outlast returns a context that keeps the deadline of ctx, but ends only graceTime after ctx is canceled.
+func outlast(ctx context.Context) (context.Context, context.CancelFunc) {
+	longer, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeLeft(ctx))
+	context.AfterFunc(ctx, func() { time.AfterFunc(graceTime, cancel) })
+	return longer, cancel
+}
+
 // The actions that give an SVID, and those whose caller knows a secret's value.
 var (
 	workloadIssuances = []audit.Action{audit.IssueX509, audit.IssueJWT, audit.IssueWIT}
