@@ -27,6 +27,7 @@ type siblingState struct {
 	slowState
 	first     *revocation.Record
 	writeTime time.Duration
+	writes    atomic.Int32
 	second    atomic.Pointer[revocation.Record]
 }
 
@@ -38,6 +39,7 @@ func (s *siblingState) Revocation(key string) (*revocation.Record, bool) {
 }
 
 func (s *siblingState) Revoke(ctx context.Context, r revocation.Record) (revocation.Record, error) {
+	s.writes.Add(1)
 	select {
 	case <-time.After(s.writeTime):
 		s.second.Store(&r)
@@ -373,11 +375,49 @@ func TestWorkEndsSoonAfterTheCallerHangsUp(t *testing.T) {
 			time.AfterFunc(waits, hangUp)
 			s.complete(ctx, &adminv1.Revocation{Name: web}, nil)
 
-			if after := time.Since(now) - waits; after <= 0 || after > time.Minute {
-				t.Errorf("the work ended %v after the caller hung up, want up to a minute", after)
+			if after := time.Since(now) - waits; after <= 0 || after > graceTime {
+				t.Errorf("the work ended %v after the caller hung up, want up to %v", after, graceTime)
 			}
 			if _, revoked := state.Revocation(sibling); revoked != wantRevoked {
 				t.Errorf("with a write of %v, revoked = %t, want %t", writeTime, revoked, wantRevoked)
+			}
+		})
+	}
+}
+
+// The queries of one search may overlap, and one of them may read for much longer than the others.
+func TestSiblingIsRevokedOnceAndAsSoonAsItIsFound(t *testing.T) {
+	const leaked, sibling = "4f1c9a60d2e87b35", "4f1c9a60d2e87b36"
+	for action, wantWrites := range map[siblingAction]int32{revokeSiblings: 1, listSiblings: 0} {
+		synctest.Test(t, func(t *testing.T) {
+			now := time.Now()
+			event := func(id, serial string) audit.Event {
+				return audit.Event{
+					Time: now.Add(-time.Minute), NotAfter: now.Add(time.Hour), Action: audit.IssueX509,
+					Subjects: []string{id}, Serial: serial, Workload: []string{"k8s:pod-uid:1"}, Revision: 4,
+				}
+			}
+			logs := logsWith([]audit.Event{event(web, leaked), event(jobs, sibling), event(jobs, sibling)})
+			answer := logs.Query
+			logs.Query = func(q *adminv1.AuditQuery, out grpc.ServerStreamingServer[adminv1.ClusterRecords]) error {
+				if !slices.Equal(q.Actions, []string{string(audit.MintX509)}) {
+					return answer(q, out)
+				}
+				<-out.Context().Done()
+				return out.Context().Err()
+			}
+			s, state := withBlockOfWeb(logs, now)
+
+			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
+			defer cancel()
+			var revokedEarly atomic.Bool
+			time.AfterFunc(2*state.writeTime, func() { revokedEarly.Store(state.second.Load() != nil) })
+			s.report(ctx, state.first, nil, action)
+
+			writes, early := state.writes.Load(), revokedEarly.Load()
+			if writes != wantWrites || early != (wantWrites > 0) {
+				t.Errorf("writes = %d, and revoked during the search = %t; want %d, all during the search",
+					writes, early, wantWrites)
 			}
 		})
 	}

@@ -338,7 +338,7 @@ func (s *Service) planCreation(ctx context.Context, report *effects.Report, r *r
 	if txn.InTrial(ctx) { // a real revocation must not wait for this, and its report says the same
 		h := s.history(ctx, r, nil)
 		report.WarnAll(warning.MatchesNobody, h.unknown(r))
-		if found, _ := s.siblings(ctx, r, h); len(found) > 0 {
+		if found, _, _ := s.siblings(ctx, r, h, listSiblings); len(found) > 0 {
 			report.Lose("%s with the same key would be revoked too",
 				prose.Count(len(found), "other certificate", "other certificates"))
 		}

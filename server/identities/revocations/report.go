@@ -86,10 +86,7 @@ func (s *Service) investigate(ctx context.Context, r *revocation.Record, issued 
 	var siblingGaps []string
 	asking.Go(func() {
 		var found []sibling
-		found, siblingGaps = s.siblings(ctx, r, f.history)
-		if action == revokeSiblings {
-			f.sameKeyErr = s.revokeEach(ctx, r, found)
-		}
+		found, siblingGaps, f.sameKeyErr = s.siblings(ctx, r, f.history, action)
 		f.sameKey = idsOf(slices.DeleteFunc(found, func(c sibling) bool { return s.isRevoked(c.certificate) }))
 		f.sameKeyMissed = mayHaveSiblings(r) && len(f.history.gaps)+len(siblingGaps) > 0
 	})

@@ -111,28 +111,47 @@ func (l *leakedKeys) siblingOf(c certificate, now time.Time) (sibling, bool) {
 // mayHaveSiblings is false for an agent's revocation, which covers all IDs of its workloads, and for a person's.
 func mayHaveSiblings(r *revocation.Record) bool { return kindOf(r) == ofSerial || kindOf(r) == ofID }
 
-// siblings returns those of a revocation that are not revoked yet, and what the search may have missed.
-func (s *Service) siblings(ctx context.Context, r *revocation.Record, h *history) (_ []sibling, gaps []string) {
+// siblings returns those of a revocation that were not revoked yet, and what the search may have missed. With
+// revokeSiblings, it revokes each as soon as it is found, because the rest of the search may take minutes, and returns
+// the first error of those writes. A revocation that is repeated after a crash catches up on them.
+func (s *Service) siblings(ctx context.Context, r *revocation.Record, h *history,
+	action siblingAction) (_ []sibling, gaps []string, writeErr error) {
 	if !mayHaveSiblings(r) || h.leaked.count == 0 {
-		return nil, nil
+		return nil, nil, nil
+	}
+
+	var writers errgroup.Group
+	writers.SetLimit(siblingWriters)
+	revoke := func(c sibling, listInAudit bool) {
+		writers.Go(func() error {
+			err := s.revokeSibling(effects.AfterVerdict(txn.Require(ctx, nil)), r, c)
+			if err == nil && listInAudit {
+				rpc.About(ctx, c.serial)
+			}
+			return err
+		})
 	}
 
 	found := map[string]sibling{}
 	queries, also := siblingQueries(r, h)
-	// This is the last search that the siblings need, so it leaves only the time to revoke them.
+	// This is the last search that the siblings need, so it leaves only the time for the last writes.
 	gaps = s.cfg.Logs.SearchWithin(ctx, timeLeft(ctx)/5*4, also, func(e *audit.Record) {
 		c, ok := certificateOf(e)
-		if !ok || c.serial == r.Key() || c.id == r.Key() || len(found) == maxSiblings {
+		_, known := found[c.serial]
+		if !ok || known || c.serial == r.Key() || c.id == r.Key() || len(found) == maxSiblings {
 			return
 		}
 		if match, ok := h.leaked.siblingOf(c, r.CreatedAt); ok && !s.isRevoked(c) {
 			found[c.serial] = match
+			if action == revokeSiblings {
+				revoke(match, len(found) <= maxListedInAudit)
+			}
 		}
 	}, queries...)
 	if len(found) == maxSiblings || h.leaked.count == maxServed {
 		gaps = append(gaps, "too many certificates have the revoked keys")
 	}
-	return slices.Collect(maps.Values(found)), gaps
+	return slices.Collect(maps.Values(found)), gaps, writers.Wait()
 }
 
 // siblingQueries keeps the search short for the usual case. Agents and sidecars make a key for each request, so no
@@ -163,26 +182,6 @@ func (s *Service) isRevoked(c certificate) bool {
 	}
 	r, ok := s.cfg.State.Revocation(c.id)
 	return ok && !r.Deleted && c.revision < r.LogIndex()
-}
-
-// revokeEach follows the write of a revocation, and a revocation that is repeated after a crash catches up on it.
-func (s *Service) revokeEach(ctx context.Context, r *revocation.Record, found []sibling) error {
-	// A search that ended because the caller hung up may still have found some.
-	ctx, cancel := outlast(effects.AfterVerdict(txn.Require(ctx, nil)))
-	defer cancel()
-
-	var writers errgroup.Group
-	writers.SetLimit(siblingWriters)
-	for i, c := range found {
-		writers.Go(func() error {
-			err := s.revokeSibling(ctx, r, c)
-			if err == nil && i < maxListedInAudit {
-				rpc.About(ctx, c.serial)
-			}
-			return err
-		})
-	}
-	return writers.Wait()
 }
 
 // revokeSibling needs no further role for a certificate of the same workload, which loses nothing by it: its agent
