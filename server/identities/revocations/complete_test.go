@@ -361,7 +361,8 @@ func TestWorkEndsSoonAfterTheCallerHangsUp(t *testing.T) {
 			logs := logsWith([]audit.Event{event(web, leaked), event(jobs, sibling)})
 			answer := logs.Query
 			logs.Query = func(q *adminv1.AuditQuery, out grpc.ServerStreamingServer[adminv1.ClusterRecords]) error {
-				if err := answer(q, out); q.Subject == web { // the index serves it
+				err := answer(q, out)
+				if q.Subject == web { // the index serves it
 					return err
 				}
 				<-out.Context().Done()
