@@ -89,7 +89,13 @@ func (s *Service) QueryCluster(req *adminv1.AuditQuery,
 	}
 	askNew(req)
 	if !req.Follow {
-		return m.run(ctx, nil, nil)
+		err := m.run(ctx, nil, nil)
+		// A revocation acts on what its search has found, so a timeout must not lose the records that wait for a
+		// slower member.
+		if err != nil && logsearch.InSearch(ctx) {
+			return errors.Join(err, m.sendRest())
+		}
+		return err
 	}
 	tick := time.NewTicker(joinInterval)
 	defer tick.Stop()

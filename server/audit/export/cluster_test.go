@@ -274,6 +274,25 @@ func TestSearchGoesOnWithoutOwnFiles(t *testing.T) {
 	})
 }
 
+func TestSearchThatTimesOutKeepsWhatItHasFound(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, "a", "b")
+		c.mint("b1 a1 b2")
+		c.serve("slow", grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+			<-stream.Context().Done()
+			return stream.Context().Err()
+		})))
+		logs := logsearch.Logs{Query: c.members["a"].QueryCluster}
+		var found []string
+		keep := func(r *audit.Record) { found = append(found, r.Subjects...) }
+
+		gaps := logs.SearchWithin(t.Context(), time.Second, logsearch.Aliases{}, keep, &adminv1.AuditQuery{})
+		if want := []string{"b1", "a1", "b2"}; !slices.Equal(found, want) || !logsearch.TimedOut(gaps) {
+			t.Errorf("found %q with the gaps %q, want %q and a timeout", found, gaps, want)
+		}
+	})
+}
+
 func TestSearchFindsItsFurtherTextsAtEveryMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, "a", "b")

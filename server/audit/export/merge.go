@@ -184,6 +184,17 @@ func (m *merge) run(ctx context.Context, tick <-chan time.Time, onTick func()) e
 	}
 }
 
+// sendRest sends the lines that have arrived, and waits for no member. It follows a run that has ended early.
+func (m *merge) sendRest() error {
+	for _, s := range m.sources {
+		s.state = paused
+	}
+	if _, err := m.drain(); err != nil {
+		return err
+	}
+	return m.flush()
+}
+
 func (m *merge) apply(u update) {
 	now := time.Now()
 	for _, l := range u.lines {

@@ -112,7 +112,7 @@ func (l *leakedKeys) siblingOf(c certificate, now time.Time) (sibling, bool) {
 func mayHaveSiblings(r *revocation.Record) bool { return kindOf(r) == ofSerial || kindOf(r) == ofID }
 
 // siblings returns those of a revocation that were not revoked yet, and what the search may have missed. With
-// revokeSiblings, it revokes each as soon as it is found, because the rest of the search may take minutes, and returns
+// revokeSiblings, it revokes each as soon as it arrives, because the rest of the search may take minutes, and returns
 // the first error of those writes. A revocation that is repeated after a crash catches up on them.
 func (s *Service) siblings(ctx context.Context, r *revocation.Record, h *history,
 	action siblingAction) (_ []sibling, gaps []string, writeErr error) {
