@@ -136,7 +136,8 @@ func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *rev
 			return withGaps(err, search.gaps)
 		}
 		if s.shortensBlock(old, r) {
-			if err := cmp.Or(checkVerifiable(old, name), checkNotPastName(old, name, people)); err != nil {
+			err := cmp.Or(checkVerifiable(old, name), checkNotPastName(old, name, people, search.gaps))
+			if err != nil {
 				return withGaps(err, search.gaps)
 			}
 		}
@@ -183,7 +184,7 @@ func warnOfLossyName(report *effects.Report, name string) {
 func isLossy(name string) bool { return !logsearch.FitsID(name) && !strings.Contains(name, "@") }
 
 // checkNotPastName keeps an admin who means the present owner of a name from letting in its earlier one.
-func checkNotPastName(r *revocation.Record, name string, people []*logsearch.Person) error {
+func checkNotPastName(r *revocation.Record, name string, people []*logsearch.Person, gaps []string) error {
 	owner := slices.IndexFunc(people, func(p *logsearch.Person) bool { return p.Has(name) })
 	other := ""
 	for _, key := range r.People {
@@ -193,6 +194,11 @@ func checkNotPastName(r *revocation.Record, name string, people []*logsearch.Per
 		case !people[i].Has(name):
 			other = people[i].String()
 		}
+	}
+	// With gaps, a covered person may only seem to have the name still, because the login with a new one is missing.
+	isStranger := func(p *logsearch.Person) bool { return p.Has(name) && !slices.Contains(r.People, p.Key) }
+	if stranger := slices.IndexFunc(people, isStranger); stranger >= 0 && len(gaps) > 0 {
+		owner, other = stranger, cmp.Or(other, "somebody whose later logins may be missing from the audit logs")
 	}
 	if owner < 0 || other == "" {
 		return nil
@@ -235,7 +241,7 @@ func (s *Service) checkDeletionByName(ctx context.Context, r *revocation.Record,
 		return nil, checkVerifiable(r, name)
 	}
 	people, gaps := s.cfg.Logs.People(ctx, share(ctx))
-	return gaps, withGaps(cmp.Or(checkNotOtherName(r, name, people), checkNotPastName(r, name, people)), gaps)
+	return gaps, withGaps(cmp.Or(checkNotOtherName(r, name, people), checkNotPastName(r, name, people, gaps)), gaps)
 }
 
 // withGaps adds to a refusal what the search behind it has missed.

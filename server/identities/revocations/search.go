@@ -25,7 +25,7 @@ func timeLeft(ctx context.Context) time.Duration {
 }
 
 // share is the usual limit of a search. A longer timeout always helps it, and the next step never lacks time. It is
-// more than half of a short time, because a search returns nothing until it has given up on a silent member.
+// more than half of a short time, so that a search outlasts the wait for a silent member.
 func share(ctx context.Context) time.Duration {
 	left := timeLeft(ctx)
 	return max(left/2, min(left/3*2, logsearch.Brief))
